@@ -1,4 +1,5 @@
-//! The catalog: applying and publishing changes, lookups as a DNS worker makes them, and memory.
+//! Catalog benchmarks: applying and publishing changes, lookups as a DNS worker makes them, and
+//! memory.
 //!
 //! `HERALD_BENCH_INSTANCES` sets the size of the catalog whose memory is measured (1,000,000).
 
@@ -22,7 +23,7 @@ use herald_types::Status;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Writes per second beside the hot lookups.
+/// Write rate during the hot lookups.
 const WRITES_PER_SECOND: u32 = 10_000;
 
 fn main() {
@@ -36,7 +37,7 @@ fn main() {
     criterion.final_summary();
 }
 
-/// Resident memory for each instance: 100 instances per service and per node.
+/// Measures resident memory per instance, with 100 instances per service and per node.
 fn memory() {
     let requested = std::env::var("HERALD_BENCH_INSTANCES").ok();
     let requested = requested.and_then(|text| text.parse().ok());
@@ -57,7 +58,7 @@ fn memory() {
     drop((writer, reader));
 }
 
-/// Time to write a snapshot, to read it, and to install it in an empty catalog.
+/// Times writing a snapshot, reading it, and installing it in an empty catalog.
 fn snapshot(state: &State, instances: usize) {
     let mut bytes = Vec::new();
     let start = clock::monotonic();
@@ -80,8 +81,9 @@ fn snapshot(state: &State, instances: usize) {
     );
 }
 
-/// A check of one instance among 10 or 10,000 turns critical or recovers, in one catalog: 10,000
-/// nodes run an instance of the big service each, ten of them one of the small service too.
+/// Times toggling one check between passing and critical, in a service of 10 or of 10,000
+/// instances. Each of 10,000 nodes runs an instance of the large service, and ten also run the
+/// small one.
 fn check_change(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("catalog/apply/check_change");
     let nodes = size(10_000, 1_000);
@@ -114,7 +116,7 @@ fn status(failing: bool) -> Status {
     }
 }
 
-/// New instances with a check each, in a catalog of 100,000.
+/// Times registering new instances, each with a check, in a catalog of 100,000.
 fn register(criterion: &mut Criterion) {
     let services = size(1_000, 10);
     let (mut writer, _reader) = filled(services, services, 100);
@@ -141,7 +143,8 @@ fn register(criterion: &mut Criterion) {
     }
 }
 
-/// A node with 1,000 services, each with 10 instances on nodes, turns critical or recovers.
+/// Times failing and recovering a node with 1,000 services, each of which has instances on 10
+/// nodes.
 fn node_fails(criterion: &mut Criterion) {
     let (mut writer, _reader) = open_server();
     for node in 0..10 {
@@ -162,7 +165,7 @@ fn node_fails(criterion: &mut Criterion) {
     });
 }
 
-/// What a worker does for a name that it has met: load the view, pick an instance.
+/// Does what a worker does for a cached name: loads the view and picks an instance.
 fn load(slot: &Slot<ServiceView>, place: usize) -> u16 {
     let view = slot.load();
     let instances = view
@@ -202,8 +205,8 @@ fn lookup_hot(criterion: &mut Criterion) {
     println!("catalog/lookup/hot/writer: {rate:.0} writes/s beside it");
 }
 
-/// Random names and instances of catalogs of growing size: as a worker that has met all names, and
-/// as one that has met none.
+/// Times lookups of random names and instances in catalogs of growing size, with all slots cached
+/// and with none.
 fn lookup_uniform(criterion: &mut Criterion) {
     let sizes: &[usize] = size(&[1_000, 10_000, 100_000, 1_000_000], &[1_000]);
     let mut group = criterion.benchmark_group("catalog/lookup/uniform");

@@ -1,4 +1,4 @@
-//! Building answers: bytes in, bytes out, no socket.
+//! DNS answer benchmarks: bytes in, bytes out, no socket.
 
 mod support;
 
@@ -19,13 +19,13 @@ use herald_types::Status;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Writes per second beside the lookups in a whole catalog.
+/// Write rate during the lookups in a full catalog.
 const WRITES_PER_SECOND: u32 = 10_000;
-/// Bytes of the buffer that the engine hands over.
+/// Size of the buffer that the engine passes to the handler.
 const BUFFER_BYTES: usize = 65_535;
-/// Instances of each service of a whole catalog.
+/// Instances per service in a full catalog.
 const INSTANCES: usize = 10;
-/// Queries prepared for uniformly random names.
+/// Number of queries prepared for uniformly random names.
 const QUERIES: usize = 1 << 16;
 
 fn main() {
@@ -66,14 +66,14 @@ impl Asker {
         }
     }
 
-    /// Answers to a query.
+    /// Returns the number of answer records for a query.
     fn answers(&mut self, query: &Query) -> usize {
         self.ask(query);
         usize::from(u16::from_be_bytes([self.buffer[6], self.buffer[7]]))
     }
 }
 
-/// A query in place.
+/// An encoded query, stored inline.
 #[derive(Clone, Copy)]
 struct Query {
     bytes: [u8; 64],
@@ -109,8 +109,8 @@ fn no_metadata(options: &mut Options) {
     options.enable_additional_node_meta_txt = false;
 }
 
-/// A responder over a catalog that is filled when it is first wanted, so that a filter on the
-/// command line also saves the filling.
+/// A responder whose catalog is filled on first use, so that benchmarks filtered out on the command
+/// line skip the filling.
 struct Lazy {
     shape: (usize, usize, usize),
     change: fn(&mut Options),
@@ -126,7 +126,7 @@ impl Lazy {
         }
     }
 
-    /// The responder, once it is seen to give so many answers.
+    /// Returns the responder, after asserting that its answer count is in the given range.
     fn asker(&mut self, query: &Query, answers: Range<usize>) -> &mut Asker {
         let (_, asker) = self.filled.get_or_insert_with(|| {
             let (nodes, services, instances) = self.shape;
@@ -139,7 +139,7 @@ impl Lazy {
     }
 }
 
-/// One service: all of one instance, or three of a thousand.
+/// Benchmarks one service: its only instance, or three of a thousand.
 fn single(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("dns/answer");
     group.throughput(Throughput::Elements(1));
@@ -183,7 +183,7 @@ fn single(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// The same answer out of ever more instances.
+/// Benchmarks the same answer as the number of instances grows.
 fn growth(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("dns/answer/srv/growth");
     group.throughput(Throughput::Elements(1));
@@ -198,8 +198,8 @@ fn growth(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// One name, or uniformly random ones, in catalogs of up to a million instances, while another
-/// thread writes.
+/// Benchmarks one hot name and uniformly random names, in catalogs of up to a million instances,
+/// while another thread writes.
 fn whole_catalog(criterion: &mut Criterion) {
     let sizes = [("1k", 1000), ("100k", 100_000), ("1M", 1_000_000)];
     for (label, instances) in &sizes[..size(3, 1)] {
@@ -237,7 +237,7 @@ fn whole_catalog(criterion: &mut Criterion) {
     }
 }
 
-/// Changes checks all over the catalog, ten at a time, at a steady rate, until it is to stop.
+/// Updates random checks in batches of ten, at a steady rate, until `stop` is set.
 fn write(mut writer: Writer, nodes: usize, instances: usize, stop: &AtomicBool) -> Writer {
     const BATCH: u32 = 10;
     let (mut spread, start) = (Spread::new(), clock::monotonic());

@@ -1,4 +1,4 @@
-//! Filters: what one costs for each row of `health/service`, and what reading one costs.
+//! Filter benchmarks: evaluation per row of `health/service`, and parsing.
 
 mod support;
 
@@ -17,7 +17,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Instances of the service that is read.
 const ROWS: usize = 1_000;
 
-/// What is measured, by name.
+/// The filters to measure, by name.
 const FILTERS: [(&str, &str); 6] = [
     ("port", "Service.Port == 80"),
     ("tag", "v1 in Service.Tags"),
@@ -34,7 +34,7 @@ fn main() {
     criterion.final_summary();
 }
 
-/// Time for all rows of a service; throughput counts rows.
+/// Times filtering all rows of a service. Throughput is in rows.
 fn rows(criterion: &mut Criterion) {
     let (_writer, reader) = support::filled(ROWS, 1, ROWS);
     let state = reader.state();
@@ -72,7 +72,7 @@ fn health_rows<'a>(
     })
 }
 
-/// Time to read a filter.
+/// Times parsing a filter.
 fn read(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("filter/read");
     for (name, text) in FILTERS {

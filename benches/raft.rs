@@ -39,11 +39,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The entries to append.
 #[derive(Clone, Copy)]
 struct Load {
-    /// One append each.
+    /// Number of entries, each appended separately.
     entries: u64,
-    /// The most appends that are not acknowledged yet.
+    /// Maximum unacknowledged appends.
     in_flight: usize,
-    /// Older entries than this many are purged along the way.
+    /// Number of entries to retain. Older ones are purged along the way.
     retained: u64,
 }
 

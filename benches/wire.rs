@@ -1,4 +1,4 @@
-//! The wire of gossip: what messages, packets and streams cost to read and to write.
+//! Gossip wire benchmarks: encoding and decoding of messages, packets and streams.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use herald_gossip::wire::{
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Nodes of a push/pull; the ids say so.
+/// Nodes in a push/pull. The benchmark IDs repeat this number.
 const NODES: usize = 200;
 
-/// Messages of a compound.
+/// Messages in a compound message.
 const PARTS: u32 = 6;
 
-/// Tags as an agent has them, in the form of their layer: `ff`, then a map.
+/// An agent's tags in serf's encoding: `ff`, then a map.
 const META: &[u8] = b"\xff\x84\xa4role\xa4node\xa2dc\xa3dc1\xa2id\
     \xda\x00$11111111-2222-3333-4444-555555555555\xa5build\xa61.8.7:";
 
@@ -50,7 +50,7 @@ fn ping<'a>() -> Message<'a> {
     })
 }
 
-/// With room for a coordinate of 8 dimensions.
+/// Returns an ack with a payload the size of an 8-dimensional coordinate.
 fn ack<'a>() -> Message<'a> {
     Message::Ack(Ack {
         sequence: 70_000,
@@ -68,7 +68,7 @@ fn alive(incarnation: u32) -> Vec<u8> {
     }))
 }
 
-/// One ping with five alive messages.
+/// Returns a compound of one ping and five alive messages.
 fn compound() -> Vec<u8> {
     let mut parts = vec![encode(&ping())];
     parts.extend((1..PARTS).map(alive));
@@ -77,7 +77,7 @@ fn compound() -> Vec<u8> {
     out
 }
 
-/// Time for one message; throughput counts its bytes.
+/// Times encoding and decoding one message. Throughput is in bytes.
 fn messages(criterion: &mut Criterion) {
     for (name, message) in [("ping", ping()), ("ack", ack())] {
         let bytes = encode(&message);
@@ -114,7 +114,7 @@ fn keyring() -> Arc<Keyring> {
     Arc::new(Keyring::new(key))
 }
 
-/// Time to wrap and unwrap one packet; throughput counts the bytes of its content.
+/// Times sealing and opening one packet. Throughput is in payload bytes.
 fn packets(criterion: &mut Criterion) {
     for (name, payload, compress, keyed) in [
         ("ping", encode(&ping()), true, false),
@@ -149,7 +149,7 @@ fn packets(criterion: &mut Criterion) {
     }
 }
 
-/// Time for the whole state of a pool; throughput counts nodes.
+/// Times a push/pull of a whole pool's state. Throughput is in nodes.
 fn push_pulls(criterion: &mut Criterion) {
     let names: Vec<_> = (0..NODES).map(|number| format!("node-{number}")).collect();
     let nodes = names.iter().zip(0_u8..).map(|(name, last)| NodeState {

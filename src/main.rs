@@ -1,4 +1,4 @@
-//! The `herald` program: parses, runs, sets the exit code.
+//! The `herald` binary: runs the command line and returns its exit code.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,8 @@
-//! In the steady state a UDP query costs no allocation, from the socket to the socket, a filter none
-//! for each row, and gossip none for a probe.
+//! Checks that the steady state does not allocate: per UDP query from socket to socket, per
+//! filtered row, and per gossip probe.
 //!
-//! The counter sees every thread of this program, so all is one test and the client allocates
-//! nothing either.
+//! The allocation counter covers every thread of the process, so everything runs in one test and
+//! the client must not allocate either.
 
 #![expect(clippy::unwrap_used, reason = "a failure here is a failed test")]
 
@@ -33,11 +33,11 @@ use herald_types::{Address, Meta, Node, Service, Weights};
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
-/// Queries before the count starts, and while it runs.
+/// Numbers of warm-up queries and of measured queries.
 const WARM: usize = 2_000;
 const COUNTED: usize = 20_000;
 
-/// Queries that are under way at one time, so that the engine sees batches.
+/// Queries in flight at a time, so that the engine sees batches.
 const BURST: usize = 20;
 
 /// Sets the response bit.
@@ -50,7 +50,7 @@ impl Handler for Identity {
     }
 }
 
-/// A query for `name` with id 7 and RD.
+/// Builds a query for `name` with ID 7 and RD set.
 fn query(name: &str, record: u8) -> Vec<u8> {
     let mut query = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
@@ -61,7 +61,7 @@ fn query(name: &str, record: u8) -> Vec<u8> {
     query
 }
 
-/// Real answers from a catalog where `web` has ten instances, each on a node of its own.
+/// Builds a catalog in which `web` has ten instances, each on its own node.
 fn sources() -> Sources {
     let (mut writer, catalog) = open_server();
     for number in 1..=10 {
@@ -124,7 +124,7 @@ fn ask(client: &UdpSocket, queries: &[Vec<u8>], answers: u8, count: usize) {
     }
 }
 
-/// Allocations of [`COUNTED`] queries after the first [`WARM`].
+/// Counts the allocations of [`COUNTED`] queries, after [`WARM`] queries of warm-up.
 fn count<H: Handler>(
     addresses: &[&str],
     batching: bool,
@@ -143,7 +143,7 @@ fn count<H: Handler>(
         port: 0,
         workers: NonZeroUsize::new(1),
         batching,
-        // A slow machine sheds nothing here.
+        // Prevents load shedding on a slow machine.
         queue_deadline: Duration::from_secs(60),
         queue_target: Duration::from_secs(60),
         ..Config::default()
@@ -187,7 +187,7 @@ fn the_steady_state_costs_no_allocation() {
     gossip::an_announced_push_pull_reserves_nothing();
 }
 
-/// Every operator on every type of field, but for regular expressions, which keep a cache.
+/// Covers every operator and field type, except regular expressions, which keep a cache.
 fn a_filtered_row_costs_no_allocation() {
     let state = sources().catalog.state();
     let datacenter = "dc1".parse().unwrap();

@@ -1,4 +1,4 @@
-//! All tests through real sockets and of the source as a whole, linked once.
+//! The integration tests and the source-tree checks, linked as one binary.
 
 #![expect(
     clippy::unwrap_used,

@@ -1,4 +1,4 @@
-//! An agent of herald or Consul, with the default ports on a loopback address of its own.
+//! A herald or Consul agent, with the default ports on its own loopback address.
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -30,7 +30,7 @@ pub(crate) struct Agent {
     pub(crate) daemon: Daemon,
 }
 
-/// What an agent is started with.
+/// The launch options of an agent.
 #[derive(Default)]
 pub(crate) struct Launch {
     /// The node name.

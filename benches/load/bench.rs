@@ -100,7 +100,7 @@ impl Bench {
         })
     }
 
-    /// Consul, if it was given. A smoke run must not pass without it.
+    /// Returns Consul, if it was given. A smoke run must not pass without it.
     pub(crate) fn consul(&self) -> Result<Option<&Program>> {
         ensure!(
             self.consul.is_some() || !self.smoke,
@@ -109,12 +109,12 @@ impl Bench {
         Ok(self.consul.as_ref())
     }
 
-    /// herald, and the earlier build if it was given.
+    /// Returns herald, and the earlier build if it was given.
     pub(crate) fn builds(&self) -> Vec<&Program> {
         [&self.herald].into_iter().chain(&self.before).collect()
     }
 
-    /// The builds of herald, then Consul if it was given.
+    /// Returns the builds of herald, then Consul if it was given.
     pub(crate) fn programs(&self) -> Result<Vec<&Program>> {
         Ok(self.builds().into_iter().chain(self.consul()?).collect())
     }
@@ -179,7 +179,7 @@ pub(crate) fn locate(program: &str) -> Option<String> {
     found?.into_os_string().into_string().ok()
 }
 
-/// Fails early, with the cure, unless `program` is installed.
+/// Fails early, with an installation hint, unless `program` is installed.
 pub(crate) fn require(program: &str, package: &str) -> Result<()> {
     let found = locate(program).map(drop);
     found.with_context(|| format!("{program} is missing: apt-get install {package}"))

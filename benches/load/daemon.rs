@@ -1,4 +1,4 @@
-//! Child processes: servers that run until they are dropped, and tools that run to their end.
+//! Child processes: servers that run until they are dropped, and tools that run to completion.
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ impl Daemon {
     }
 }
 
-/// Runs a tool to its end, and returns its stdout followed by its stderr.
+/// Runs a tool to completion, and returns its stdout followed by its stderr.
 pub(crate) fn output(arguments: &[&str]) -> Result<String> {
     let output = command(arguments[0]).args(&arguments[1..]).output();
     let output = output.with_context(|| format!("cannot run {}", arguments[0]))?;
@@ -81,7 +81,7 @@ pub(crate) fn number_after(key: &str, text: &str) -> Option<u64> {
     numbers.next()?.parse().ok()
 }
 
-/// The start of a command line that runs on the server's core.
+/// Returns the command prefix that pins a process to the server's core.
 pub(crate) fn taskset(bench: &Bench) -> Vec<String> {
     vec!["taskset".into(), "-c".into(), bench.server_cpu.to_string()]
 }

@@ -1,8 +1,8 @@
 //! Measures herald from the outside: starts servers on loopback, puts them under load and prints
 //! Markdown tables. `docs/benchmarks.md` has the commands and the recorded results.
 //!
-//! A result that misses its bar is printed and fails nothing. A wrong response, a lost write or a
-//! timeout is an error.
+//! A result that misses its target is printed but fails nothing. A wrong response, a lost write or
+//! a timeout is an error.
 
 #![expect(clippy::print_stdout, reason = "the results are the output")]
 #![expect(

@@ -45,7 +45,7 @@ impl fmt::Display for Latencies {
 pub(crate) struct Samples<T>(pub(crate) Vec<T>);
 
 impl<T> Samples<T> {
-    /// The median of a metric; NaN without samples.
+    /// Returns the median of a metric, or NaN without samples.
     pub(crate) fn median(&self, metric: impl Fn(&T) -> f64) -> f64 {
         let mut values: Vec<f64> = self.0.iter().map(metric).collect();
         values.sort_by(f64::total_cmp);
@@ -87,7 +87,7 @@ pub(crate) fn per_second(count: usize, elapsed: Duration) -> f64 {
     count as f64 / elapsed.as_secs_f64()
 }
 
-/// The share of one core that `cpu` is of `elapsed`.
+/// Returns `cpu` as a percentage of one core over `elapsed`.
 pub(crate) fn percent_of_core(cpu: Duration, elapsed: Duration) -> f64 {
     100.0 * cpu.div_duration_f64(elapsed)
 }

@@ -6,7 +6,7 @@ use itertools::Itertools;
 
 use crate::stats::{Latencies, Samples};
 
-/// A table. The columns for ratios and bars are printed only if some row fills them.
+/// A table. The ratio and target columns are printed only if some row fills them.
 pub(crate) struct Table {
     title: String,
     columns: Vec<String>,

@@ -21,8 +21,8 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
-    /// Creates the directory in `parent`, by default below the target directory. Refuses a file
-    /// system in memory, where a sync costs nothing.
+    /// Creates the directory in `parent`, by default below the target directory. Rejects an
+    /// in-memory file system, where a sync costs nothing.
     pub(crate) fn new(parent: Option<PathBuf>) -> Result<Self> {
         let parent = parent.unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
         let directory = Directory::new_in(&std::path::absolute(&parent)?);

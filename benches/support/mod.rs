@@ -1,4 +1,4 @@
-//! What benches share: a catalog of any size, and a directory on a disk.
+//! Shared benchmark support: a catalog of any size, and a directory on disk.
 
 #![allow(dead_code, reason = "each bench uses a part of it")]
 
@@ -18,7 +18,7 @@ use herald_types::{
     Address, Check, CheckType, Index, Meta, Node, NodeName, Service, ServiceName, Status, Weights,
 };
 
-/// Commands that are applied together while filling.
+/// Commands per batch while filling.
 const BATCH: usize = 512;
 
 /// Picks a size for a criterion bench: `test` if criterion only runs each bench once, which it does
@@ -32,7 +32,7 @@ pub(crate) fn size<T>(full: T, test: T) -> T {
     }
 }
 
-/// What a DNS responder needs to answer from `catalog`.
+/// Builds the sources that a DNS responder needs to answer from `catalog`.
 pub(crate) fn dns_sources(catalog: Reader, options: Options) -> Sources {
     let settings = Settings::new(options).expect("the options are valid");
     Sources {
@@ -52,13 +52,13 @@ pub(crate) fn filled(nodes: usize, services: usize, instances: usize) -> (Writer
     (writer, reader)
 }
 
-/// Name of service `number`.
+/// Returns the name of service `number`.
 pub(crate) fn service_name(number: usize) -> ServiceName {
     let name = format!("service-{number}");
     name.parse().expect("a short label is a name")
 }
 
-/// Name of node `number`.
+/// Returns the name of node `number`.
 pub(crate) fn node_name(number: usize) -> NodeName {
     let name = format!("node-{number}");
     name.parse().expect("a short label is a name")
@@ -93,7 +93,7 @@ pub(crate) fn fill(
     }
 }
 
-/// Applies each operation as a command of its own, all as one batch.
+/// Applies the operations as one batch, each as its own command.
 pub(crate) fn apply(writer: &mut Writer, operations: impl IntoIterator<Item = Operation>) {
     let first = writer.applied().0 + 1;
     let commands = operations.into_iter().zip(first..);
@@ -117,7 +117,7 @@ pub(crate) fn register_node(number: usize) -> Operation {
     registration(node, false, None, Vec::new())
 }
 
-/// Registers instance `number` of a service on a node that is there, with its check.
+/// Registers instance `number` of a service, with its check, on an existing node.
 pub(crate) fn register(node: usize, service: usize, number: usize, status: Status) -> Operation {
     let id = format!("instance-{number:011}");
     let service = Service {
@@ -217,24 +217,24 @@ fn address(network: u8, number: usize) -> Ipv4Addr {
     Ipv4Addr::new(network, high, middle, low)
 }
 
-/// Memory of this process that is in RAM, in bytes.
+/// Returns the resident memory of this process, in bytes.
 pub(crate) fn resident() -> usize {
     let status = herald_testkit::status(std::process::id()).expect("/proc is mounted");
     usize::try_from(1_024 * status.vmrss.unwrap_or(0)).expect("memory is addressable")
 }
 
-/// Numbers below `bound`, evenly spread, from a fixed seed.
+/// A fast pseudo-random number generator with a fixed seed.
 pub(crate) struct Spread(u64);
 
 impl Spread {
-    /// From the start.
+    /// Creates the generator with its fixed seed.
     pub(crate) fn new() -> Self {
         Self(0x9e37_79b9_7f4a_7c15)
     }
 
-    /// The next number below `bound`.
+    /// Returns the next number below `bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
-        // Xorshift: quick, and good enough to visit everything.
+        // Xorshift is fast, and uniform enough here.
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;

@@ -65,7 +65,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let length = match reply {
         Reply::Send(length) => length,
         Reply::Alias { octets, .. } => octets.into(),
-        // Whoever takes over needs the query intact.
+        // The slow path needs the query intact.
         _ => return assert!(buffer.starts_with(query)),
     };
     assert!(length <= max_bytes.into(), "{length} > {max_bytes}");

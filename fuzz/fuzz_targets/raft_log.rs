@@ -29,7 +29,7 @@ libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     }
 });
 
-/// Sets the length and the checksum of a frame: `{…, length u32, body, crc32c u32}`.
+/// Fixes the length and the checksum of a frame: `{…, length u32, body, crc32c u32}`.
 fn repair(frame: &mut [u8], length_at: usize) {
     if let Some(length) = frame.len().checked_sub(length_at + 8) {
         frame[length_at..][..4].copy_from_slice(&u32::try_from(length).unwrap().to_le_bytes());

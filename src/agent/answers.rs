@@ -1,4 +1,4 @@
-//! DNS of the agent: what it answers from, and as what.
+//! Starts the agent's DNS server, and applies reloaded settings to it.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use herald_store as store;
 use super::StartError;
 use crate::config::Config;
 
-/// The settings of DNS in force.
+/// The active DNS settings.
 #[derive(Clone, Debug)]
 pub(super) struct Answers {
-    /// What all workers follow.
+    /// The settings that all workers read.
     settings: Arc<ArcSwap<dns::Settings>>,
     /// The zone that this server publishes while it leads. Each reload sends it again.
     pub(super) zone: watch::Sender<Option<leader::ZoneConfig>>,
@@ -27,7 +27,7 @@ pub(super) struct Answers {
     recursors: dns::Recursors,
 }
 
-/// Validated settings that are not in force yet.
+/// Validated settings that are not active yet.
 pub(super) struct NextAnswers(dns::Settings, Option<leader::ZoneConfig>);
 
 impl NextAnswers {
@@ -65,7 +65,7 @@ impl Answers {
         NextAnswers::new(options)
     }
 
-    /// Puts settings in force, and empties the cache of the recursors.
+    /// Activates the settings and flushes the recursor cache.
     pub(super) fn store(&self, NextAnswers(settings, zone): NextAnswers) {
         self.settings.store(Arc::new(settings));
         self.recursors.flush();
@@ -73,15 +73,15 @@ impl Answers {
     }
 }
 
-/// DNS as the other parts see it.
+/// The handles through which other components use DNS.
 pub(super) struct DnsHandles {
     pub(super) handle: dns::Handle,
     pub(super) answers: Answers,
     pub(super) explainer: dns::Explainer,
 }
 
-/// Starts DNS, unless it is off, and what explains its answers: static zones first, since the
-/// answers must know their names. Queries that come before there is a first state wait for it.
+/// Starts DNS and its explainer, unless DNS is disabled. Static zones load first, since the
+/// settings need their origins. Queries that arrive before the first state wait for it.
 pub(super) async fn start(
     config: &Config,
     (catalog, freshness): (store::Reader, Arc<dns::Freshness>),

@@ -1,4 +1,4 @@
-//! What an agent prints at its start, in the layout that operators know.
+//! The startup banner, in the layout that operators know from Consul.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,10 +8,10 @@ use herald_gossip::pool::Pool;
 use super::{Agent, VERSION};
 use crate::config::Config;
 
-/// First line, before anything is started.
+/// The first line, printed before anything starts.
 pub const GREETING: &str = "==> Starting herald agent...";
 
-/// Gives the identity and addresses of a running agent, followed by an empty line.
+/// Formats the identity and addresses of a running agent, followed by an empty line.
 pub fn banner(config: &Config, agent: &Agent) -> String {
     let (identity, tls) = (&config.identity, &config.tls);
     let port = |addresses: &[std::net::SocketAddr]| {
@@ -24,7 +24,7 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
     let Membership { lan, wan } = agent.membership();
     let encrypted = lan.encrypted();
     let lan = lan.address().port();
-    // A client agent is in no such pool, and shows what it would use, as Consul does.
+    // A client agent is not in the WAN pool, but shows the port it would use, as Consul does.
     let wan = wan.as_ref().map(Pool::address).or(identity.serf_wan);
     let wan = wan.map_or_else(|| "-1".to_owned(), |address| address.port().to_string());
     let lines = [
@@ -68,7 +68,7 @@ pub fn banner(config: &Config, agent: &Agent) -> String {
 /// Returns the URL of the console, if the agent serves it.
 fn console_url(config: &Config, agent: &Agent) -> Option<String> {
     let mut address = *agent.http_addresses().first().filter(|_| config.http.ui)?;
-    // Browsers refuse a wildcard address.
+    // Browsers reject a wildcard address.
     match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => address.set_ip(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unspecified() => address.set_ip(Ipv6Addr::LOCALHOST.into()),

@@ -1,5 +1,5 @@
-//! What a client agent has instead of a catalog of everything: the servers of its datacenter, as
-//! gossip knows them, and views of what DNS asks for. A server follows the other servers in the same way,
+//! The client agent's access to shared state: the servers of its datacenter, as known to gossip,
+//! and views of the names that DNS is asked for. A server tracks the other servers in the same way,
 //! to have them confirm a drain.
 
 use std::net::SocketAddr;
@@ -19,12 +19,12 @@ use herald_types::{Datacenter, Member, MemberStatus};
 
 use crate::config::Config;
 
-/// Longest time for which a restarted client agent keeps HTTP requests waiting until it knows a server again.
+/// How long a restarted client agent delays HTTP requests while it knows no server.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(1);
 const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Shared state behind the servers that the LAN pool knows, now and later, with the views that feed
-/// DNS. Herald's servers and others are asked alike.
+/// Opens an API that forwards to the servers in the LAN pool, and starts the views that feed DNS.
+/// herald and Consul servers are treated alike.
 pub(super) fn open_api(
     config: &Config,
     membership: &Membership,
@@ -60,8 +60,8 @@ pub(super) fn open_api(
 
 /// Waits until a restarted client agent knows a server again, for at most [`REJOIN_TIMEOUT`].
 ///
-/// Requests have queued in the HTTP socket during the restart, among them renewals of sessions and the reads of
-/// lock holders. Served at once, they would all fail for lack of a server.
+/// Requests queue in the HTTP socket during a restart, among them session renewals and the reads of
+/// lock holders. Served immediately, they would all fail for lack of a server.
 pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
     let rejoined = async {
         while lan.rejoins() && api.known_servers() == Some(0) {
@@ -72,7 +72,7 @@ pub(super) async fn wait_for_rejoin(lan: &Pool, api: &Api) {
     drop(tokio::time::timeout(REJOIN_TIMEOUT, rejoined).await);
 }
 
-/// Gives a server the other living servers of its datacenter, now and later.
+/// Returns the other alive servers of this server's datacenter, and keeps the list up to date.
 pub(super) fn other_servers(
     config: &Config,
     lan: &Pool,
@@ -90,7 +90,8 @@ pub(super) fn other_servers(
     servers
 }
 
-/// Has the services of this node told to servers that come: they may know nothing of it.
+/// Syncs the local services whenever the set of servers changes, since new servers may not know
+/// them.
 pub(super) fn tell_servers(config: &Config, lan: &Pool, local: &Local, tasks: &Tasks) {
     let local = local.clone();
     let datacenter = config.identity.datacenter.clone();
@@ -101,19 +102,19 @@ pub(super) fn tell_servers(config: &Config, lan: &Pool, local: &Local, tasks: &T
     });
 }
 
-/// Where the servers of a datacenter take calls, in order.
+/// The RPC addresses of a datacenter's servers, sorted.
 #[derive(Debug, Default)]
 struct ServerAddresses {
     alive: Vec<SocketAddr>,
-    /// Addresses of failed servers that no living server has taken over.
+    /// Addresses of failed servers that no alive server has taken over.
     failed: Vec<SocketAddr>,
-    /// Whether those that are alive are others than before.
+    /// Whether the set of alive servers has changed.
     others: bool,
-    /// Whether a server of Consul is alive.
+    /// Whether a Consul server is alive.
     foreign: bool,
 }
 
-/// Calls `change` with the servers there are, now and whenever they are others.
+/// Spawns a task that calls `on_change` with the current servers whenever they change.
 fn follow(
     lan: &Pool,
     datacenter: Datacenter,
@@ -193,7 +194,7 @@ mod tests {
             member("8302", "dc1", MemberStatus::Alive),
             member("8300", "dc1", MemberStatus::Alive),
             member("8303", "dc1", MemberStatus::Failed),
-            // Another one runs there now.
+            // Another server now has this address.
             member("8300", "dc1", MemberStatus::Failed),
             member("8306", "dc2", MemberStatus::Failed),
             member("8304", "dc1", MemberStatus::Left),

@@ -1,4 +1,4 @@
-//! Answers to questions about the agent itself.
+//! Implements `Control`: queries and commands about the agent itself.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,7 +24,7 @@ use super::reload::Reloader;
 use super::{REVISION, VERSION, machine};
 use crate::config::Config;
 
-/// The agent as other parts may ask it.
+/// The agent's implementation of `Control`.
 #[derive(Debug)]
 pub(super) struct AgentControl {
     description: Description,
@@ -37,7 +37,7 @@ pub(super) struct AgentControl {
     steering: Controls,
 }
 
-/// What it can be told to do.
+/// The handles that execute commands.
 #[derive(Debug)]
 pub(super) struct Controls {
     pub(super) membership: Membership,
@@ -146,12 +146,12 @@ impl Control for AgentControl {
     }
 }
 
-/// A time in milliseconds, as `info` shows it.
+/// Formats a duration in milliseconds, as `info` shows it.
 fn milliseconds(time: Duration) -> String {
     format!("{}ms", time.as_millis())
 }
 
-/// Figures of one group.
+/// One group of statistics.
 type Group = BTreeMap<String, String>;
 
 fn group<const N: usize>(figures: [(&str, String); N]) -> Group {
@@ -162,7 +162,7 @@ fn group<const N: usize>(figures: [(&str, String); N]) -> Group {
 }
 
 impl AgentControl {
-    /// Its place in the cluster.
+    /// Returns the agent's role in the cluster.
     fn cluster(&self) -> Group {
         let leader = self.api.leader();
         let (Ok(leader), Ok(datacenters)) = (leader, self.api.datacenters()) else {
@@ -184,7 +184,7 @@ impl AgentControl {
         ])
     }
 
-    /// What became of the UDP queries: every one is answered, shed or dropped.
+    /// Returns the UDP query counts. Every query is answered, shed or dropped.
     fn queries(&self) -> Group {
         let Some(dns) = &self.dns else {
             return Group::new();
@@ -201,7 +201,7 @@ impl AgentControl {
         ])
     }
 
-    /// The log of changes; a client agent has none.
+    /// Returns the Raft statistics, which are empty on a client agent.
     fn log(&self) -> Group {
         let Some(raft) = &self.raft else {
             return Group::new();
@@ -229,7 +229,7 @@ impl AgentControl {
         if wan { all.as_ref() } else { Some(lan) }
     }
 
-    /// What a pool says of itself.
+    /// Returns a gossip pool's statistics.
     fn figures(&self, wan: bool) -> Group {
         let figures = self.pool(wan).map(Pool::figures);
         figures.into_iter().flatten().collect()
@@ -240,11 +240,11 @@ impl AgentControl {
     }
 }
 
-/// What a server is, in the words of Consul where it has one.
+/// Returns the server's Raft state, under Consul's name where it has one.
 fn state(status: &Status) -> &'static str {
     match status.role {
         Role::Leader => "Leader",
-        // It looks for a leader.
+        // A follower without a leader is looking for one.
         Role::Follower if status.leader.is_none() => "Candidate",
         Role::Follower => "Follower",
         Role::Learner => "Learner",
@@ -252,7 +252,7 @@ fn state(status: &Status) -> &'static str {
     }
 }
 
-/// The servers, as one line.
+/// Formats the Raft configuration as one line.
 fn configuration(status: &Status) -> String {
     let servers = status.servers.iter().map(|server| {
         let suffrage = if server.voter { "Voter" } else { "Nonvoter" };
@@ -272,7 +272,7 @@ fn runtime() -> Group {
     ])
 }
 
-/// What the agent says about itself.
+/// Builds the agent's description of itself.
 fn describe(config: &Config) -> Description {
     let identity = &config.identity;
     Description {
@@ -287,8 +287,8 @@ fn describe(config: &Config) -> Description {
     }
 }
 
-/// When this program was built, if the build was told so (`SOURCE_DATE_EPOCH`, in seconds since
-/// 1970, as reproducible builds have it).
+/// Returns the build time from `SOURCE_DATE_EPOCH` (Unix seconds, as in reproducible builds), or an
+/// empty string.
 fn build_date() -> String {
     let seconds = option_env!("SOURCE_DATE_EPOCH").and_then(|text| text.parse().ok());
     let date = seconds.map(|seconds| Utc::new(Duration::from_secs(seconds)).to_string());

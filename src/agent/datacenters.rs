@@ -1,4 +1,5 @@
-//! Tells DNS which datacenters the WAN pool knows, and that pool which servers are this cluster's.
+//! Feeds DNS the datacenters of the WAN pool, and tells that pool which servers belong to this
+//! cluster.
 
 use herald_api::Api;
 use herald_base::task::Tasks;
@@ -7,7 +8,7 @@ use herald_gossip::admission::Wan;
 use herald_gossip::pool::Pool;
 use herald_raft::Raft;
 
-/// Keeps the DNS of a server told of the datacenters, from now on.
+/// Keeps a server's DNS updated with the known datacenters.
 pub(super) fn follow(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &Tasks) {
     let (datacenters, api, mut changed) = (datacenters.clone(), api.clone(), wan.members_changed());
     let tell = move || datacenters.set(api.datacenters().unwrap_or_default());
@@ -19,7 +20,8 @@ pub(super) fn follow(datacenters: &Datacenters, api: &Api, wan: &Pool, tasks: &T
     });
 }
 
-/// Has the WAN pool refuse servers of this datacenter that neither the LAN pool nor the cluster has.
+/// Makes the WAN pool reject servers that claim this datacenter's name but are in neither the LAN
+/// pool nor the cluster.
 pub(super) fn refuse_namesakes(rules: &Wan, lan: &Pool, raft: &Raft) {
     let (lan, raft) = (lan.clone(), raft.clone());
     rules.know_cluster(move |node| {

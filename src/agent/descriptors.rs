@@ -1,7 +1,6 @@
-//! How many files and sockets this process may have open, and how they are shared out.
+//! The process's file descriptor limit, and how it is divided among the components.
 //!
-//! Each side of the agent keeps its part: clients of HTTP, however many, take nothing that DNS or
-//! the checks need.
+//! Each component has its own share, so that HTTP clients cannot starve DNS or the checks.
 
 use herald_dns as dns;
 use herald_http as http;
@@ -10,11 +9,12 @@ use herald_rpc as rpc;
 
 use crate::config::Config;
 
-/// So many connections are not few: what one address may have by default leaves enough of them.
+/// From this connection limit upwards, the default per-address limit leaves enough for other
+/// clients.
 const PLACES_FEW: usize = 2_048;
 
-/// Lifts the soft limit of open descriptors to the hard one. The limit that holds then; `None`
-/// where there is none or none is known.
+/// Raises the soft descriptor limit to the hard limit. Returns the resulting limit, or `None` if
+/// there is none or it is unknown.
 pub(super) fn raise() -> Option<usize> {
     #[cfg(unix)]
     {
@@ -27,10 +27,10 @@ pub(super) fn raise() -> Option<usize> {
     None
 }
 
-/// Of `limit` descriptors, half are for connections over HTTP, an eighth for those over DNS, and an
-/// eighth for runs of checks (most have one, programs two), if those may be so many at all; the
-/// rest is for everything else, with one query to a recursor for each 64. On a server HTTP has three eighths, and the agents that call it
-/// have a quarter: each has one connection.
+/// Caps each component at its share of `limit` descriptors. HTTP connections get half, DNS
+/// connections an eighth, and check runs an eighth (most use one, programs two). The rest is for
+/// everything else, including one recursor query per 64. On a server, HTTP gets three eighths and
+/// agents a quarter, at one connection each.
 pub(super) fn share(
     limit: usize,
     http: &mut http::Config,
@@ -55,7 +55,7 @@ pub(super) fn share(
     }
 }
 
-/// Where there are few places, leaves a quarter of them to others than any one address, whatever is
+/// With a low connection limit, caps any one address at three quarters of it, whatever is
 /// configured.
 pub(super) fn leave_room(config: &mut Config) {
     let bound = |of_client: &mut usize, all: usize| {
@@ -66,7 +66,7 @@ pub(super) fn leave_room(config: &mut Config) {
     let http = &mut config.http;
     let (limit, all) = (&mut http.client_connections_max, http.connections_max);
     bound(&mut limit.remote, all);
-    // The default of loopback is high enough to take all places even where they are not few.
+    // The loopback default is high enough to exhaust even a limit that is not low.
     limit.loopback = limit.loopback.min(limit.remote.max(all - all / 4));
     if let Some(dns::Config { tcp, .. }) = &mut config.dns {
         bound(&mut tcp.client_connections_max, tcp.connections_max);
@@ -76,8 +76,8 @@ pub(super) fn leave_room(config: &mut Config) {
     }
 }
 
-/// Says how many connections fit, where `limit` descriptors are too few for what `asked` for and
-/// `given` has.
+/// Logs the effective connection limits if `limit` descriptors reduced them from `requested` to
+/// `effective`.
 pub(super) fn tell(limit: usize, asked: &Config, given: &Config) {
     let places = |config: &Config| {
         let dns = config.dns.as_ref().map(|dns| dns.tcp.connections_max);

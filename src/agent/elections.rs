@@ -1,7 +1,7 @@
-//! Elections, as the agents of a datacenter hear of them.
+//! Announces leader elections to the agents of a datacenter.
 //!
-//! The server that leads tells all of them by an event of the LAN pool. Each agent then compares what
-//! it has registered with the catalog: the new leader's state may be another one than the old had.
+//! A new leader fires an event in the LAN pool. Each agent then syncs its registrations with the
+//! catalog, since the new leader's state may differ from the old one's.
 
 use tokio::sync::broadcast::error::RecvError;
 
@@ -11,7 +11,7 @@ use herald_gossip::pool::Pool;
 use herald_local::Local;
 use herald_raft::Raft;
 
-/// Tells the agents of the LAN pool of each election that this server wins.
+/// Announces each election that this server wins to the LAN pool.
 pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
     let (lan, raft) = (lan.clone(), raft.clone());
     tasks.spawn(async move {
@@ -31,14 +31,14 @@ pub(super) fn announce(lan: &Pool, raft: &Raft, tasks: &Tasks) {
     });
 }
 
-/// Has the catalog compared with what `local` has registered after each election.
+/// Triggers a sync of `local` with the catalog after each election.
 pub(super) fn follow(lan: &Pool, local: &Local, tasks: &Tasks) {
     let (mut events, local) = (lan.events(), local.clone());
     tasks.spawn(async move {
         loop {
             match events.recv().await {
                 Ok(event) if event.name != NEW_LEADER_EVENT => {}
-                // Whatever was missed may have been such an event.
+                // A missed event may have been an election.
                 Ok(_) | Err(RecvError::Lagged(_)) => local.servers_changed(),
                 Err(RecvError::Closed) => return,
             }

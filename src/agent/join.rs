@@ -1,5 +1,5 @@
-//! Joins other agents: at the start, again and again while it knows no server, and, where it is a
-//! server, the servers of its datacenter in the pool of all datacenters.
+//! Joins other agents: at startup, with retries while no server is known, and on a server, the
+//! servers of its datacenter in the WAN pool.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,11 +15,11 @@ use herald_types::{Datacenter, Member, MemberStatus};
 use super::leave::{End, EndSignal};
 use crate::config::{Config, Join};
 
-/// Time between two looks for servers that are missing from the pool of all datacenters; each
-/// change of the members is a further occasion.
+/// Interval between searches for servers missing from the WAN pool. A member change also triggers
+/// one.
 const FLOOD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Shortest time between two looks.
+/// Minimum interval between two searches.
 const FLOOD_PAUSE: Duration = Duration::from_millis(200);
 
 /// None of the agents of `start_join` was reached. Nothing was changed.
@@ -32,7 +32,7 @@ pub struct JoinError {
     pub failed: Vec<(Target, JoinFailure)>,
 }
 
-/// The pools, by the names that people read, and whom to join there.
+/// Returns each pool with its display name and join settings.
 fn pools<'a>(
     config: &'a Config,
     membership: &'a Membership,
@@ -47,7 +47,7 @@ fn pools<'a>(
 /// Joins the agents of `start_join`, of which one must be reached.
 ///
 /// # Errors
-/// Of the targets for one pool, none was reached.
+/// No target of one of the pools was reached.
 pub(super) async fn at_start(config: &Config, membership: &Membership) -> Result<(), JoinError> {
     for (name, join, pool) in pools(config, membership) {
         if join.start.is_empty() {
@@ -62,11 +62,12 @@ pub(super) async fn at_start(config: &Config, membership: &Membership) -> Result
     Ok(())
 }
 
-/// Keeps trying to join in the background (`retry_join`); ends the agent if it has tried as often as
-/// it may and reached no agent. Once it has, it tries again whenever it knows no server: those that it
-/// knew may have been replaced by others, which the list or a name in it leads to.
+/// Runs `retry_join` in the background, and fails the agent if all attempts reach no one. After a
+/// success, joins again whenever no server is known: the servers may have been replaced by others
+/// that the list resolves to.
 ///
-/// A server joins the WAN pool once it is in a cluster: only then can it tell a namesake from its own.
+/// A server joins the WAN pool only once it is in a cluster. Before that it cannot tell its own
+/// datacenter from another of the same name.
 pub(super) fn again_and_again(
     config: &Config,
     (membership, raft): (&Membership, Option<&Raft>),
@@ -96,8 +97,8 @@ pub(super) fn again_and_again(
     }
 }
 
-/// Joins again whenever no server but this agent is known, every `retry_interval` at most. Ends with
-/// the pool.
+/// Rejoins whenever no other server is known, at most once per `retry_interval`. Returns when the
+/// pool stops.
 async fn while_lost(name: &str, join: &Join, pool: &Pool) {
     let mut changed = pool.members_changed();
     let mut due = clock::now();
@@ -129,14 +130,13 @@ async fn while_lost(name: &str, join: &Join, pool: &Pool) {
     }
 }
 
-/// Whether a server other than the agent `own` is alive.
+/// Returns whether a server other than `own` is alive.
 fn knows_server(members: &[Member], own: &str) -> bool {
     let mut alive = (members.iter()).filter(|member| member.status == MemberStatus::Alive);
     alive.any(|member| member.name != own && Role::of(&member.tags) == Role::Server)
 }
 
-/// Keeps the servers of this datacenter together in the pool of all datacenters: a server known in
-/// one pool is joined in the other.
+/// Flood-joins: joins every server of this datacenter that the LAN pool knows in the WAN pool too.
 pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tasks) {
     let Some(wan) = membership.wan.clone() else {
         return;
@@ -156,7 +156,7 @@ pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tas
                     );
                 }
             }
-            // A member that comes and goes must not make this a busy loop.
+            // A flapping member must not turn this into a busy loop.
             tokio::time::sleep(FLOOD_PAUSE).await;
             let next = tokio::time::timeout(FLOOD_INTERVAL, changed.changed()).await;
             if matches!(next, Ok(Err(_))) {
@@ -166,8 +166,8 @@ pub(super) fn flood(datacenter: Datacenter, membership: &Membership, tasks: &Tas
     });
 }
 
-/// Servers of `datacenter` that are alive in the LAN pool and tell a port of the WAN pool in which
-/// they are not.
+/// Returns the WAN addresses of the servers of `datacenter` that are alive in the LAN pool but not
+/// in the WAN pool.
 fn missing(datacenter: &Datacenter, lan: &[Member], wan: &[Member]) -> Vec<Target> {
     let alive = |member: &&Member| member.status == MemberStatus::Alive;
     let is_there = |name: &str| {

@@ -1,6 +1,7 @@
-//! Which keys a pool starts with: those of its file, or the first one, which `encrypt` gives.
+//! Loads a pool's initial keys from its keyring file, or else from `encrypt`.
 //!
-//! The file counts: keys are changed on a running pool, and `encrypt` goes on naming the old one.
+//! The file takes precedence, because keys are rotated on a running pool while `encrypt` still
+//! names the old one.
 
 use std::fs;
 use std::io;
@@ -12,7 +13,7 @@ use herald_gossip::keyring::{Key, Keyring, LoadError, SaveError};
 /// The keys of a pool cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringFileError {
-    /// The file cannot be read, or holds something else.
+    /// The file cannot be read or is invalid.
     #[error("keyring file {}: {source}", .path.display())]
     Load {
         /// The file.
@@ -21,12 +22,12 @@ pub enum KeyringFileError {
         #[source]
         source: LoadError,
     },
-    /// Its directory cannot be made.
+    /// Its directory cannot be created.
     #[error("cannot make directory {}: {source}", .path.display())]
     Directory {
         /// The directory.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         #[source]
         source: io::Error,
     },
@@ -35,8 +36,8 @@ pub enum KeyringFileError {
     Save(#[from] SaveError),
 }
 
-/// The keys of a pool: those of `file` if it exists, else the `given` one, which is then kept
-/// there. `None` for no encryption.
+/// Returns the keys from `file` if it exists. Otherwise uses the `given` key and persists it there.
+/// `None` means no encryption.
 ///
 /// # Errors
 /// [`KeyringFileError`].
@@ -64,7 +65,7 @@ pub(super) fn open(
     }
 }
 
-/// The directory of gossip is for its owner only, as Consul makes it.
+/// Creates the file's directory, accessible only to its owner, as Consul does.
 fn make_directory(file: &Path) -> Result<(), KeyringFileError> {
     let Some(directory) = file.parent() else {
         return Ok(());
@@ -84,7 +85,7 @@ mod tests {
 
     use super::*;
 
-    /// A directory that goes with the test.
+    /// A temporary directory, removed on drop.
     struct Directory(PathBuf);
 
     impl Directory {
@@ -122,7 +123,7 @@ mod tests {
         assert_eq!(permissions.mode() & 0o777, 0o600);
         let list: Vec<String> = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
         assert_eq!(list, ["AQEBAQEBAQEBAQEBAQEBAQ=="]);
-        // From here on the file counts, whatever is given.
+        // From now on the file takes precedence over the given key.
         assert_eq!(open(Some(&file), None).unwrap(), made);
         assert_eq!(open(Some(&file), Some(&key(2))).unwrap(), made);
     }

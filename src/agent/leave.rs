@@ -1,7 +1,7 @@
-//! Leaving the pools, and why an agent ends by itself.
+//! Graceful leave, and the reasons for which an agent exits on its own.
 //!
-//! **Invariant**: an agent leaves once, however often it is asked; a further request
-//! waits for the same leave. One that failed may be tried again.
+//! **Invariant**: an agent leaves only once; further requests wait for the same leave. A failed
+//! leave may be retried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use herald_gossip::membership::Membership;
 use herald_http::control::{LeaveError, LeaveFuture};
 use herald_raft::{Raft, ServerId, Status};
 
-/// An agent is to end, though no signal has come.
+/// Why an agent exits without having received a signal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// It has left its pools, as it was asked to.
+    /// It has left its pools on request.
     Left,
-    /// It cannot go on; the reason is for people to read.
+    /// It cannot continue, for the given human-readable reason.
     Failed(String),
 }
 
-/// Where an agent's end is told and awaited. Clones share it.
+/// Signals that the agent must exit. Clones share the signal.
 #[derive(Clone, Debug)]
 pub(super) struct EndSignal(Arc<watch::Sender<Option<End>>>);
 
@@ -31,7 +31,7 @@ impl EndSignal {
         Self(Arc::new(watch::Sender::new(None)))
     }
 
-    /// Ends the agent; the first reason stays.
+    /// Requests the exit. The first reason wins.
     pub(super) fn tell(&self, end: End) {
         self.0.send_if_modified(|told| {
             let first = told.is_none();
@@ -40,7 +40,7 @@ impl EndSignal {
         });
     }
 
-    /// Waits until the agent is to end.
+    /// Waits until an exit is requested.
     pub(super) async fn wait(&self) -> End {
         let mut told = self.0.subscribe();
         let end = told.wait_for(Option::is_some).await;
@@ -49,7 +49,7 @@ impl EndSignal {
     }
 }
 
-/// How far leaving is.
+/// The progress of a leave.
 #[derive(Clone, Debug)]
 enum Progress {
     Member,
@@ -58,22 +58,22 @@ enum Progress {
     Failed(LeaveError),
 }
 
-/// Longest wait of one of two servers for the other to go on alone, which it cannot do unless this
-/// one votes for that.
+/// How long one of two voters waits for its removal, which the other cannot commit without its
+/// vote.
 const NEEDED: Duration = Duration::from_secs(30);
 
-/// A server's place in the cluster, which it gives up when it leaves.
+/// A server's Raft membership, which it gives up when it leaves.
 #[derive(Debug)]
 pub(super) struct Seat {
-    /// Its id in Raft.
+    /// The server's Raft ID.
     pub(super) id: ServerId,
-    /// Its part.
+    /// The server's Raft handle.
     pub(super) raft: Raft,
-    /// Longest wait for the others to go on without it.
+    /// How long to wait for the other servers to remove it.
     pub(super) drain: Duration,
 }
 
-/// Leaves the pools.
+/// Coordinates the agent's graceful leave.
 #[derive(Debug)]
 pub(super) struct Leaver {
     membership: Membership,
@@ -100,8 +100,8 @@ impl Leaver {
         })
     }
 
-    /// Begins to leave, unless it has begun already. The leave goes on if the future is dropped,
-    /// and ends the agent when it is done.
+    /// Starts the leave unless it has already started. It continues if the future is dropped, and
+    /// makes the agent exit when it is done.
     pub(super) fn begin(self: &Arc<Self>) -> LeaveFuture {
         let mut told = self.progress.subscribe();
         let begins = self.progress.send_if_modified(|progress| {
@@ -133,12 +133,12 @@ impl Leaver {
         })
     }
 
-    /// First the lead, then the pool of all datacenters, then that of its own: a peer that still knows
-    /// this agent as a member of its datacenter can still be asked about it. Then the other servers
-    /// take it out of the cluster, for which they may need its vote.
+    /// Gives up leadership, then leaves the WAN pool, then the LAN pool, so that a peer that still
+    /// knows this agent in its datacenter can be asked about it. Finally waits for the other
+    /// servers to remove it from the cluster, for which they may need its vote.
     async fn leave(&self) {
         if let Some(seat) = &self.seat {
-            // The leader asks this server whether what gossip will say of it is true.
+            // The leader will ask this server to confirm the leave that gossip reports.
             seat.raft.announce_leave();
             seat.hand_over().await;
         }
@@ -163,13 +163,13 @@ impl Leaver {
 }
 
 impl Seat {
-    /// Whether it votes beside others.
+    /// Returns whether this server is a voter, and not the only one.
     fn has_others(&self, status: &Status) -> bool {
         let mut voters = status.servers.iter().filter(|server| server.voter);
         votes(self.id, status) && voters.any(|server| server.id != self.id)
     }
 
-    /// Makes another server lead, if this one does.
+    /// Transfers leadership to another server, if this one leads.
     async fn hand_over(&self) {
         let status = self.raft.status();
         if !self.has_others(&status) {
@@ -189,8 +189,8 @@ impl Seat {
         }
     }
 
-    /// Waits until the others have decided to go on without this server; longer where they cannot
-    /// do so without its vote, since they would be without a leader then.
+    /// Waits until the other servers have removed this one. Waits longer if they need its vote for
+    /// that, since they would otherwise be left without a leader.
     async fn stay_until_removed(&self) {
         let status = self.raft.status();
         if !self.has_others(&status) {
@@ -223,7 +223,7 @@ fn votes(id: ServerId, status: &Status) -> bool {
     servers.any(|server| server.id == id && server.voter)
 }
 
-/// The number of voters, if one less tolerates no failure.
+/// Returns the number of voters if, with one fewer, the cluster would tolerate no failure.
 fn without_majority(status: &Status) -> Option<usize> {
     let voters = status.servers.iter().filter(|server| server.voter).count();
     (2..=3).contains(&voters).then_some(voters)

@@ -1,6 +1,6 @@
-//! The log: one line for each event, to standard output, to a file if one is named, and to each monitor that
-//! listens, in the layouts of [`log`], which operators' log pipelines already read. Lines are held back until the start banner
-//! is printed.
+//! Log output: one line per event, to standard output, an optional file and each monitor. Lines use
+//! the formats of [`log`], which operators' log pipelines already parse. Standard output is
+//! buffered until the startup banner is printed.
 
 use std::fmt;
 use std::io::{self, Write as _};
@@ -21,25 +21,25 @@ use herald_base::log::{self, FileError, Format, LogFile, Monitor};
 
 use crate::config::{Level, Log};
 
-/// Most octets held back; a start that says more loses the rest.
+/// Maximum bytes buffered during startup. Further lines are dropped.
 const HELD_OCTETS_MAX: usize = 256 * 1024;
 
-/// Most that is heard of libraries.
+/// The most verbose level logged for libraries.
 const OTHERS_LEVEL_MAX: EventLevel = EventLevel::WARN;
 
-/// openraft, which warns of each request that a server did not answer, several times a
-/// second while one is away, and has errors when it is stopped. What an operator must know of that,
-/// `raft` and `gossip` say once; only `trace` has all of it.
+/// The log target of openraft. It warns about every unanswered request, several times a second
+/// while a server is down, and logs errors when stopped. `raft` and `gossip` log once what an
+/// operator needs, so only `trace` shows these.
 const CONSENSUS: &str = "openraft";
 
-/// Where lines go: into the file at once, to standard output once the gate is opened. Clones share
-/// it.
+/// The log writer. Lines go to the file immediately, and to standard output once the gate is
+/// opened. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<Mutex<Output>>);
 
 #[derive(Debug)]
 struct Output {
-    /// What waits for the gate to open; `None` once it is.
+    /// Lines buffered until the gate opens, or `None` once it is open.
     held: Option<Vec<u8>>,
     file: Option<LogFile>,
     format: Format,
@@ -56,7 +56,7 @@ impl Default for Output {
 }
 
 impl Gate {
-    /// Writes what was held back; from now on lines go straight to standard output.
+    /// Flushes the buffered lines. From now on, lines go straight to standard output.
     pub fn open(&self) {
         if let Some(lines) = self.output().held.take() {
             write_out(&lines);
@@ -70,13 +70,13 @@ impl Gate {
 
 impl Output {
     fn write(&mut self, line: &[u8]) {
-        // On standard output lines are set off from the banner.
+        // Strip the indentation that separates lines from the banner on standard output.
         let written = self
             .file
             .as_mut()
             .map(|file| file.write(line.trim_ascii_start()));
         if let Some(Err(error)) = written {
-            // An event of its own would come back here.
+            // Logging this through `tracing` would re-enter this writer.
             let complaint = log::Event {
                 time: Utc::new(clock::since_epoch()),
                 level: EventLevel::ERROR,
@@ -114,7 +114,7 @@ impl io::Write for &Gate {
     }
 }
 
-/// A closed standard output must not stop the agent.
+/// Writes to standard output, ignoring errors: a closed output must not stop the agent.
 fn write_out(lines: &[u8]) {
     let mut out = io::stdout().lock();
     drop(out.write_all(lines).and_then(|()| out.flush()));
@@ -127,12 +127,12 @@ impl<'a> MakeWriter<'a> for Gate {
     }
 }
 
-/// Sets how much is logged. Clones set the same log.
+/// A handle for changing the log level. Clones control the same log.
 #[derive(Clone, Debug)]
 pub struct Dial(reload::Handle<Targets, Registry>);
 
 impl Dial {
-    /// From now on `level` is logged.
+    /// Sets the log level.
     pub fn set(&self, level: Level) {
         if let Err(error) = self.0.reload(targets(level)) {
             tracing::warn!("the log level stays as it is: {error}");
@@ -140,20 +140,20 @@ impl Dial {
     }
 }
 
-/// The log of this process as an agent may use it.
+/// An agent's handles to the process's log.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// How much is written; `None` where the log is not the agent's to set.
+    /// Controls the log level. `None` if the agent does not own the log.
     pub dial: Option<Dial>,
-    /// The listeners of `/v1/agent/monitor`; silent unless a log feeds them.
+    /// The listeners of `/v1/agent/monitor`. They get nothing unless a log feeds them.
     pub monitor: Monitor,
 }
 
-/// Sends the events of this process to `gate`, and to the monitors, whatever the level of the
-/// log itself. Works once in a process; if there is a log already, nothing is heard of it.
+/// Installs the global subscriber, which sends events to `gate` and, regardless of the log level,
+/// to the monitors. Has no effect if the process already has a subscriber.
 ///
 /// # Errors
-/// The file that is to have the log cannot be written.
+/// The log file cannot be created.
 pub fn install(log: &Log, gate: &Gate) -> Result<Access, FileError> {
     let file = log.file.clone().map(LogFile::create).transpose()?;
     let monitor = Monitor::default();
@@ -166,7 +166,7 @@ pub fn install(log: &Log, gate: &Gate) -> Result<Access, FileError> {
     })
 }
 
-/// What takes the events: each of its two layers has a filter of its own.
+/// Builds the subscriber. Each of its two layers has its own filter.
 fn subscriber(
     log: &Log,
     gate: Gate,
@@ -224,14 +224,14 @@ where
     ) -> fmt::Result {
         let line = with_event(event, |event| event.line(self.format));
         if self.format == Format::Plain {
-            // Below the lines that the start prints.
+            // Indent the line under the startup messages.
             writer.write_str("    ")?;
         }
         writer.write_str(&line)
     }
 }
 
-/// Hands each event to the monitors.
+/// Publishes each event to the monitors.
 struct MonitorLayer(Monitor);
 
 impl<S: Subscriber> Layer<S> for MonitorLayer {
@@ -240,7 +240,7 @@ impl<S: Subscriber> Layer<S> for MonitorLayer {
     }
 }
 
-/// Lets through the events that a monitor wants; asked again whenever that changes.
+/// Passes the events that a monitor wants. Re-evaluated whenever that changes.
 struct MonitorFilter(Monitor);
 
 impl MonitorFilter {
@@ -274,12 +274,12 @@ impl<S> Filter<S> for MonitorFilter {
     }
 }
 
-/// Whether herald itself speaks, and no library.
+/// Returns whether the target belongs to herald rather than a library.
 fn is_own(target: &str) -> bool {
     target == "herald" || target.starts_with("herald::") || target.starts_with("herald_")
 }
 
-/// Hands an event over as the log knows it.
+/// Converts a `tracing` event to a log event and passes it to `f`.
 fn with_event<R>(event: &Event<'_>, take: impl FnOnce(&log::Event<'_>) -> R) -> R {
     let mut fields = Fields::default();
     event.record(&mut fields);
@@ -292,7 +292,7 @@ fn with_event<R>(event: &Event<'_>, take: impl FnOnce(&log::Event<'_>) -> R) -> 
     })
 }
 
-/// The part of the program that speaks: `herald_http::server` is `http`.
+/// Returns the component name of a target: `herald::http::server` is `http`.
 fn module(target: &str) -> &str {
     let mut parts = target.split("::");
     match (parts.next(), parts.next()) {

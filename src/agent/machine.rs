@@ -1,5 +1,5 @@
-//! The machine that the agent runs on: memory, processors, system, disk. Read from `/proc` when it
-//! is asked for; what cannot be read is zero or empty, and a list says why.
+//! Host information: memory, CPUs, OS and disk, read from `/proc` on demand. Values that cannot be
+//! read are zero or empty, and an error list says why.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,12 +10,11 @@ use herald_base::clock;
 
 const KIB: u64 = 1_024;
 
-/// What cannot be read, in the order in which it was tried.
+/// The errors met while collecting, in order.
 #[derive(Debug, Default)]
 struct Troubles(Vec<String>);
 
-/// Looks at the machine, and at the file system that holds `directory`. Blocks for as long as
-/// `/proc` does.
+/// Describes the host and the file system that holds `directory`. Does blocking I/O on `/proc`.
 pub(super) fn describe(directory: Option<&Path>) -> Value {
     let mut troubles = Troubles::default();
     let memory = memory(&troubles.read("/proc/meminfo"));
@@ -34,7 +33,7 @@ pub(super) fn describe(directory: Option<&Path>) -> Value {
 }
 
 impl Troubles {
-    /// A whole file, or nothing and a note of why.
+    /// Reads a whole file. On failure, records the error and returns an empty string.
     fn read(&mut self, path: &str) -> String {
         fs::read_to_string(path).unwrap_or_else(|error| {
             self.0.push(format!("cannot read {path}: {error}"));
@@ -43,7 +42,7 @@ impl Troubles {
     }
 }
 
-/// Names of Consul, and of `/proc/meminfo`, whose figures are in KiB.
+/// Pairs of Consul's field name and the name in `/proc/meminfo`, whose values are in KiB.
 const MEMORY: [(&str, &str); 26] = [
     ("total", "MemTotal"),
     ("available", "MemAvailable"),
@@ -84,7 +83,7 @@ fn memory(text: &str) -> Value {
         .map(|(key, name)| (key.to_owned(), octets(name).into()))
         .collect();
     let total = octets("MemTotal");
-    // What programs cannot have without another giving it up.
+    // Used memory excludes buffers and reclaimable caches.
     let cached = octets("Cached").saturating_add(octets("SReclaimable"));
     let unused = octets("MemFree") + octets("Buffers") + cached;
     let used = total.saturating_sub(unused);
@@ -94,7 +93,7 @@ fn memory(text: &str) -> Value {
     Value::Object(memory)
 }
 
-/// One entry for each logical processor.
+/// Returns one entry per logical CPU.
 fn processors(text: &str) -> Vec<Value> {
     let blocks = text.split("\n\n");
     let blocks = blocks.filter(|block| !field(block, "processor").is_empty());
@@ -149,12 +148,12 @@ fn system(troubles: &mut Troubles) -> Value {
         "kernelArch": std::env::consts::ARCH,
         "virtualizationSystem": "",
         "virtualizationRole": "",
-        // The machine's id is private, and any client can read this path.
+        // The machine ID is private, and any client can read this endpoint.
         "hostId": "",
     })
 }
 
-/// Entries of `/proc` that are processes.
+/// Counts the process entries in `/proc`.
 fn process_count() -> usize {
     let is_process = |name: &str| name.bytes().all(|octet| octet.is_ascii_digit());
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
@@ -166,7 +165,7 @@ fn process_count() -> usize {
 #[cfg(target_os = "linux")]
 fn disk(path: &Path, troubles: &mut Troubles) -> Value {
     use nix::sys::statvfs::statvfs;
-    // A directory that is not made yet will be in the file system of its parents.
+    // A directory that does not exist yet will be on the file system of its nearest ancestor.
     let known = path.ancestors().find(|path| path.exists());
     let path = known.unwrap_or(Path::new("/"));
     let Ok(stat) = statvfs(path).inspect_err(|error| {
@@ -185,7 +184,7 @@ fn disk(path: &Path, troubles: &mut Troubles) -> Value {
         "total": octets(stat.blocks()),
         "free": free,
         "used": used,
-        // Of what programs may have: a part is kept back for the system.
+        // Relative to the space available to programs, since some is reserved for the system.
         "usedPercent": percent(used, used.saturating_add(free)),
         "inodesTotal": stat.files(),
         "inodesUsed": inodes_used,
@@ -202,7 +201,7 @@ fn disk(path: &Path, troubles: &mut Troubles) -> Value {
     json!({"path": path.display().to_string()})
 }
 
-/// Type of the file system that is mounted closest above `path`.
+/// Returns the type of the file system mounted closest above `path`.
 fn file_system(path: &Path) -> String {
     let path = fs::canonicalize(path).unwrap_or_else(|_| PathBuf::from(path));
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
@@ -211,12 +210,12 @@ fn file_system(path: &Path) -> String {
         Some((PathBuf::from(words.next()?), words.next()?))
     });
     let above = mounts.filter(|(place, _)| path.starts_with(place));
-    // Of two in one place, the later one covers the other.
+    // Of two mounts at the same point, the later one hides the other.
     let closest = above.max_by_key(|(place, _)| place.components().count());
     closest.map_or_else(String::new, |(_, kind)| kind.to_owned())
 }
 
-/// What stands behind `name:`; empty where there is no such line.
+/// Returns the value after `name:`, or an empty string if there is no such line.
 fn field<'a>(text: &'a str, name: &str) -> &'a str {
     let mut lines = text.lines().filter_map(|line| line.split_once(':'));
     let found = lines.find(|(key, _)| key.trim() == name);

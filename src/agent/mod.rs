@@ -1,13 +1,12 @@
-//! An agent: builds the parts from its configuration, starts them in order and stops them in
+//! The agent: builds the components from its configuration, starts them in order and stops them in
 //! reverse.
 //!
-//! Owns what belongs to the whole only: the answers to questions about the agent itself
-//! (`control`), the pools that it is in, whom it joins and how it leaves (`pools`, `join`,
-//! `leave`), reloading its configuration (`reload`), the log (`logging`), the start banner, the
-//! process-id file, and how many sockets each part may have open (`descriptors`). What the parts do
-//! is theirs.
+//! This module owns only what concerns the agent as a whole: queries about the agent itself
+//! (`control`), its gossip pools, joining and leaving (`pools`, `join`, `leave`), configuration
+//! reloads (`reload`), the log (`logging`), the startup banner, the PID file, and each component's
+//! share of the file descriptors (`descriptors`).
 //!
-//! **Invariant**: an agent that failed to start has stopped everything that it had started.
+//! **Invariant**: an agent that fails to start has stopped everything it had started.
 
 mod answers;
 mod banner;
@@ -65,77 +64,77 @@ pub use pools::PoolsError;
 /// Version of this program.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The commit that this program was built from, if the build said so in
-/// `HERALD_REVISION`; else empty.
+/// The commit this program was built from, taken from `HERALD_REVISION` at build time. Empty if
+/// that was unset.
 pub const REVISION: &str = match option_env!("HERALD_REVISION") {
     Some(revision) => revision,
     None => "",
 };
 
-/// Longest time for requests and queries in progress when the agent stops.
+/// How long requests and queries in flight may drain when the agent stops.
 const DRAIN_FRONT: Duration = Duration::from_millis(1_400);
-/// Longest time for another server to take the lead over.
+/// Timeout for transferring leadership to another server.
 const HAND_OVER: Duration = Duration::from_millis(500);
-/// Longest time for each further layer.
+/// How long each further layer may take to stop.
 const DRAIN_BACK: Duration = Duration::from_millis(250);
 
-/// An agent does not start. Nothing of it is left running.
+/// The agent failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The system refuses a thread.
+    /// A thread could not be created.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] io::Error),
-    /// The services and checks of this node.
+    /// The local services and checks could not be started.
     #[error(transparent)]
     Local(#[from] local::StartError),
-    /// Raft does not start: its log cannot be read.
+    /// Raft failed to start because its log cannot be read.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
-    /// Services or checks of configuration files cannot be registered.
+    /// The services or checks in the configuration files cannot be registered.
     #[error(transparent)]
     Definitions(#[from] local::FilesError),
-    /// Settings of DNS do not go together.
+    /// The DNS settings are inconsistent.
     #[error(transparent)]
     Answers(#[from] dns::SettingsError),
     /// A static zone cannot be loaded.
     #[error(transparent)]
     Zones(#[from] dns::ZonesError),
-    /// DNS does not start; another program may have its port.
+    /// DNS failed to start, possibly because its port is in use.
     #[error(transparent)]
     Dns(#[from] dns::StartError),
-    /// HTTP does not start; another program may have its port.
+    /// HTTP failed to start, possibly because its port is in use.
     #[error(transparent)]
     Http(#[from] http::StartError),
-    /// The agent RPC does not start; another program may have its port.
+    /// The agent RPC failed to start, possibly because its port is in use.
     #[error(transparent)]
     Rpc(#[from] rpc::StartError),
-    /// The pools do not start; another program may have a port of theirs.
+    /// A gossip pool failed to start, possibly because its port is in use.
     #[error(transparent)]
     Pools(#[from] PoolsError),
     /// None of the agents of `start_join` was reached.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The id of the node cannot be kept.
+    /// The node ID cannot be persisted.
     #[error(transparent)]
     NodeId(#[from] NodeIdFileError),
-    /// The process-id file cannot be written.
+    /// The PID file cannot be written.
     #[error(transparent)]
     PidFile(#[from] PidFileError),
 }
 
-/// The tasks of an agent by layer; each layer serves those before it.
+/// The agent's tasks, by layer. Each layer depends on those after it.
 #[derive(Debug, Default)]
 struct Layers {
-    /// Talk to clients.
+    /// Tasks that serve clients.
     front: Tasks,
-    /// Keep this node and its services in the catalog.
+    /// Tasks that keep this node and its services in the catalog.
     middle: Tasks,
-    /// Order and apply writes; know the other members, and tell them of this one.
+    /// Raft, which orders and applies writes, and gossip.
     back: Tasks,
 }
 
 impl Layers {
-    /// Stops front to back, so that what is still in progress finds everything that it needs.
+    /// Stops the layers front to back, so that work in flight still has its dependencies.
     async fn stop(&self) -> bool {
         let front = self.front.stop(DRAIN_FRONT).await;
         let middle = self.middle.stop(DRAIN_BACK).await;
@@ -152,7 +151,7 @@ pub struct Agent {
     pid_file: Option<pid_file::PidFile>,
 }
 
-/// What the parts gave back.
+/// The handles of the started components.
 #[derive(Debug)]
 struct Handles {
     raft: Option<raft::Raft>,
@@ -167,8 +166,8 @@ struct Handles {
 }
 
 impl Agent {
-    /// Starts every part that `config` asks for; once this returns, DNS and HTTP answer, and on a
-    /// server the agent RPC.
+    /// Starts every component that `config` enables. Once this returns, DNS and HTTP are serving,
+    /// and on a server so is the agent RPC.
     ///
     /// # Errors
     /// [`StartError`].
@@ -176,14 +175,14 @@ impl Agent {
         Self::start_logged(config, logging::Access::default()).await
     }
 
-    /// Starts an agent with a log, which it may set when it reloads and which `/v1/agent/monitor` shows;
-    /// without one, that shows nothing.
+    /// Starts an agent with access to the log, so that reloads can set its level and
+    /// `/v1/agent/monitor` can stream it.
     ///
     /// # Errors
     /// [`StartError`].
     pub async fn start_logged(config: &Config, log: logging::Access) -> Result<Self, StartError> {
         let layers = Layers::default();
-        // It is large, and so would be whatever starts an agent.
+        // Box the large future, or every caller's future would be large too.
         let started = match Box::pin(start_parts(config, log, &layers)).await {
             Ok(handles) => config
                 .pid_file
@@ -207,12 +206,12 @@ impl Agent {
         }
     }
 
-    /// Addresses on which HTTP is served.
+    /// Returns the addresses on which HTTP is served.
     pub fn http_addresses(&self) -> &[SocketAddr] {
         self.handles.http.addresses()
     }
 
-    /// Addresses on which DNS is served, over UDP and TCP.
+    /// Returns the addresses on which DNS is served, over UDP and TCP.
     pub fn dns_addresses(&self) -> &[SocketAddr] {
         self.handles
             .dns
@@ -220,42 +219,42 @@ impl Agent {
             .map_or(&[], |handle| handle.addresses())
     }
 
-    /// Services and checks of this node.
+    /// Returns the services and checks of this node.
     pub fn local(&self) -> &Local {
         &self.handles.local
     }
 
-    /// The pools that it is in.
+    /// Returns the agent's gossip pools.
     pub fn membership(&self) -> &Membership {
         &self.handles.membership
     }
 
-    /// Where the agent RPC listens; `None` on a client agent.
+    /// Returns the address of the agent RPC, or `None` on a client agent.
     pub fn rpc_address(&self) -> Option<SocketAddr> {
         self.handles.rpc
     }
 
-    /// Leaves the pools, as [`Control::leave`] does. Begins at once, and goes on though no caller
-    /// waits; HTTP and DNS answer until [`Agent::stop`].
+    /// Leaves the pools, like [`Control::leave`]. Starts immediately and continues even if the
+    /// future is dropped. HTTP and DNS keep serving until [`Agent::stop`].
     pub fn leave(&self) -> LeaveFuture {
         self.handles.leaver.begin()
     }
 
-    /// Waits until the agent is to end by itself: it has left, or cannot go on.
+    /// Waits until the agent must exit on its own, because it has left or cannot continue.
     pub async fn ended(&self) -> End {
         self.handles.ending.wait().await
     }
 
-    /// Reads the configuration again, as [`Control::reload`] does. Begins at once, and goes on
-    /// though no caller waits.
+    /// Reloads the configuration, like [`Control::reload`]. Starts immediately and continues even
+    /// if the future is dropped.
     pub fn reload(&self) -> ReloadFuture {
         self.handles.reloader.begin()
     }
 
-    /// Stops accepting, lets what is in progress finish, and ends every task and thread. Takes at
-    /// most 2.5 s. Whether everything ended in time.
+    /// Stops accepting, drains work in flight, and stops every task and thread. Takes at most 2.5
+    /// s. Returns whether everything finished in time.
     ///
-    /// A server that leads has another one lead first, so that no client waits for an election.
+    /// A leader first transfers leadership, so that no client waits for an election.
     pub async fn stop(self) -> bool {
         if let Some(raft) = &self.handles.raft
             && raft.status().leads()
@@ -282,7 +281,7 @@ async fn start_parts(
     let config = &config;
     let server_address = listener.as_ref().map(rpc::Listener::address);
     process::show(&metrics);
-    // Before the pools: another agent may have the directory, or the log be damaged.
+    // Open storage before joining the pools: the directory may be in use, or the log corrupt.
     let registrations = open_directory(config).await?;
     let server = shared::open_server(config, &metrics, layers).await?;
     let wan_rules = admission::Wan::new(config.identity.datacenter.clone());
@@ -304,7 +303,7 @@ async fn start_parts(
     if let Some(raft) = &raft {
         datacenters::refuse_namesakes(&wan_rules, lan, raft);
         servers::announce_stop(&membership, raft, middle);
-        // Only now, or DNS would say that services of this node do not exist.
+        // Not earlier, or DNS would deny that this node's services exist.
         servers::keep_fresh(config.raft.id, raft, &opened.freshness, middle);
     }
     let started = opened.dns;
@@ -359,7 +358,7 @@ async fn start_parts(
         }
         listener.serve(handlers, &metrics, &layers.front);
     }
-    // Before the joins: the boot of a machine must not wait for other machines.
+    // Report readiness before joining, so that booting does not wait for other machines.
     activation::notify::ready();
     join_others(
         config,
@@ -381,7 +380,7 @@ async fn start_parts(
     })
 }
 
-/// Gives the handlers for the connections of the agent RPC.
+/// Returns the connection handlers of the agent RPC.
 fn handlers(methods: Methods, raft: Option<&raft::Raft>) -> rpc::Handlers {
     rpc::Handlers {
         service: Arc::new(methods),
@@ -389,8 +388,8 @@ fn handlers(methods: Methods, raft: Option<&raft::Raft>) -> rpc::Handlers {
     }
 }
 
-/// What is settled before any part starts: each part's share of the descriptors, and the port of the
-/// agent RPC, which the pools tell others.
+/// Settles what must be known before any component starts: each one's share of the file
+/// descriptors, and the agent RPC port, which gossip advertises.
 fn prepare(config: &Config) -> Result<(Config, Option<rpc::Listener>), StartError> {
     let asked = config;
     let mut config = asked.clone();
@@ -411,7 +410,7 @@ fn prepare(config: &Config) -> Result<(Config, Option<rpc::Listener>), StartErro
     Ok((config, listener))
 }
 
-/// Starts the services and checks of this node, with those that the files define.
+/// Starts the local services and checks, including those defined in files.
 async fn start_local(
     config: &Config,
     lan: &Pool,
@@ -431,14 +430,14 @@ async fn start_local(
     if !config.identity.server {
         client::tell_servers(config, lan, &local, tasks);
     }
-    // Also where they define nothing: what was kept waits for that.
+    // Load even if the files define nothing: persisted registrations wait for this.
     let limits = config.local.limits.clone();
     local.load(&config.definitions, limits).await?;
     Ok(local)
 }
 
-/// Takes the data directory for this agent, and keeps the id of its node there: the log of a server is
-/// its id's from its first start on.
+/// Locks the data directory and persists the node ID there. A server's log is tied to its ID from
+/// the first start.
 async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
     let config = config.clone();
     let open = move || {
@@ -447,7 +446,7 @@ async fn open_directory(config: &Config) -> Result<local::Storage, StartError> {
         config.identity.keep_node_id()?;
         Ok(registrations)
     };
-    // Files are read and written.
+    // This does blocking file I/O.
     tokio::task::spawn_blocking(open)
         .await
         .map_err(|error| StartError::Thread(error.into()))?
@@ -461,14 +460,14 @@ async fn start_pools(
 ) -> Result<Membership, StartError> {
     let (config, metrics, tasks) = (config.clone(), metrics.clone(), tasks.clone());
     let start = move || Ok(pools::start(&config, wan_rules, &metrics, &tasks)?);
-    // Files are read and written.
+    // This does blocking file I/O.
     tokio::task::spawn_blocking(start)
         .await
         .map_err(|error| StartError::Thread(error.into()))?
 }
 
-/// Joins whom the agent is told to join. Those of the background go first: they need not wait until
-/// a start that takes long has failed.
+/// Joins the configured agents. The background joins start first, so that they do not wait for a
+/// slow `start_join` to fail.
 async fn join_others(
     config: &Config,
     (membership, raft): (&Membership, Option<&raft::Raft>),

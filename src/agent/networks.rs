@@ -1,5 +1,5 @@
-//! Keeps DNS told of the networks of this machine's interfaces, which come and go while the agent
-//! runs: their hosts may get long answers over UDP.
+//! Keeps DNS updated with the networks of the host's interfaces, which can change at run time.
+//! Hosts on these networks may get large answers over UDP.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use herald_base::task::Tasks;
 use super::reload::Reloader;
 use crate::config::Config;
 
-/// Time between two looks at the interfaces. Until the next one, hosts of a new network get answers
-/// as short as others do, and ask again over TCP.
+/// Interval at which the interfaces are polled. Until the next poll, hosts on a new network get the
+/// normal size limit and retry over TCP.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Looks at the interfaces for as long as the agent runs.
+/// Polls the interfaces for as long as the agent runs.
 pub(super) fn follow(reloader: &Arc<Reloader>, tasks: &Tasks) {
     let reloader = Arc::clone(reloader);
     tasks.spawn(async move {

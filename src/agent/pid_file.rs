@@ -1,4 +1,4 @@
-//! The file that tells other programs this agent's process id.
+//! The agent's PID file.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use nix::fcntl::OFlag;
 
-/// The process-id file cannot be written. Nothing was started.
+/// The PID file cannot be written. Nothing was started.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write pid_file {}: {source}", .path.display())]
 pub struct PidFileError {
@@ -16,15 +16,15 @@ pub struct PidFileError {
     source: io::Error,
 }
 
-/// A written file; removed when dropped.
+/// A PID file, removed on drop.
 #[derive(Debug)]
 pub(super) struct PidFile {
     path: PathBuf,
 }
 
 impl PidFile {
-    /// Writes this process's id and nothing else. A link is not followed: in a directory of others
-    /// it might lead to any file.
+    /// Writes the process ID to `path`. Does not follow a symlink, which in a shared directory
+    /// could point to any file.
     pub(super) fn create(path: PathBuf) -> Result<Self, PidFileError> {
         let file = OpenOptions::new()
             .write(true)

@@ -1,6 +1,6 @@
-//! The pools of the agent: from its configuration to running pools.
+//! Starts the agent's gossip pools from its configuration.
 //!
-//! Servers are in two: that of all datacenters starts first, since its port is told in the other.
+//! Servers are in two pools. The WAN pool starts first, since the LAN tags advertise its port.
 
 use std::sync::Arc;
 
@@ -20,27 +20,27 @@ use super::VERSION;
 use super::keyring_file::{self, KeyringFileError};
 use crate::config::{self, Config, Gossip, Identity};
 
-/// Streams that a pool serves at a time.
+/// Maximum streams that a pool serves concurrently.
 const STREAMS_MAX: usize = 128;
 
-/// The pools do not start. Nothing of them is left running.
+/// The pools failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum PoolsError {
     /// The keys cannot be used.
     #[error(transparent)]
     Keys(#[from] KeyringFileError),
-    /// A pool does not start; another program may have its port.
+    /// A pool failed to start, possibly because its port is in use.
     #[error("{pool} pool: {source}")]
     Pool {
         /// `LAN` or `WAN`.
         pool: &'static str,
-        /// Why not.
+        /// The cause.
         #[source]
         source: pool::StartError,
     },
 }
 
-/// Starts the pools that `config` asks for. Reads and writes small files.
+/// Starts the configured pools. Does blocking I/O on small files.
 ///
 /// # Errors
 /// [`PoolsError`].
@@ -114,13 +114,12 @@ fn keys(
     Ok(keys)
 }
 
-/// This agent, as its tags tell of it, TLS included; the port of its WAN pool is
-/// not known yet.
+/// Returns this agent as its tags describe it. The WAN port is not known yet.
 fn own(identity: &Identity, tls: bool) -> tags::Agent {
     let server = || tags::AgentServer {
         port: identity.server_address.port(),
         wan_join_port: None,
-        // In development mode a server leads alone, too: no other takes it in.
+        // A dev-mode server also bootstraps alone, so no other cluster adds it.
         bootstrap: identity.bootstrap || identity.development,
         expect: identity.expect,
         tls,

@@ -1,6 +1,5 @@
-//! The figures of this process, under the names that they have in every program, and which build
-//! it is. Read from `/proc` when they are asked for; where there is none, they are not shown.
-//! A figure that cannot be read is `NaN`.
+//! Standard process metrics and build information. Values are read from `/proc` at scrape time, and
+//! are not exported if there is no `/proc`. A value that cannot be read is `NaN`.
 
 use std::fs;
 use std::path::Path;
@@ -9,12 +8,12 @@ use herald_base::metrics::Metrics;
 
 use super::{REVISION, VERSION};
 
-/// Ticks in a second of the times in `/proc` (`USER_HZ`), the same on every Linux of today.
+/// The unit of times in `/proc` (`USER_HZ`), which is the same on all current Linux systems.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 const KIB: f64 = 1024.0;
 
-/// Shows them all.
+/// Registers all process metrics.
 pub(super) fn show(metrics: &Metrics) {
     let build = [("version", VERSION), ("revision", REVISION)];
     metrics.show_info("build", "Which build this is", build);
@@ -51,19 +50,19 @@ pub(super) fn show(metrics: &Metrics) {
     );
 }
 
-/// A figure of `/proc/self/status`.
+/// Reads a value from `/proc/self/status`.
 fn status(key: &str) -> f64 {
     figure(&read("/proc/self/status"), key)
 }
 
-/// Limits are those that hold now, the soft ones.
+/// Returns the current soft limit.
 fn descriptors_max() -> f64 {
     figure(&read("/proc/self/limits"), "Max open files")
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
 fn open_descriptors() -> f64 {
-    // The one by which the directory is read does not count.
+    // Exclude the descriptor used to read the directory.
     fs::read_dir("/proc/self/fd").map_or(f64::NAN, |open| open.count().saturating_sub(1) as f64)
 }
 
@@ -77,20 +76,20 @@ fn start_seconds() -> f64 {
     figure(&read("/proc/stat"), "btime") + since_boot
 }
 
-/// A file of `/proc`; empty if it cannot be read.
+/// Reads a `/proc` file, or returns an empty string.
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// The first number of the line that begins with `key`.
+/// Parses the first number of the line that starts with `key`.
 fn figure(text: &str, key: &str) -> f64 {
     let rest = text.lines().find_map(|line| line.strip_prefix(key));
     let word = rest.and_then(|rest| rest.split_whitespace().next());
     word.and_then(|word| word.parse().ok()).unwrap_or(f64::NAN)
 }
 
-/// A field of `/proc/self/stat` by its number in proc(5), from 3 on. The program's name before
-/// them may hold blanks and parentheses.
+/// Returns a field of `/proc/self/stat` by its number in proc(5), from 3 on. The program name
+/// before these may contain spaces and parentheses.
 fn stat_field(stat: &str, number: usize) -> f64 {
     let fields = stat.rsplit_once(')').map(|(_, fields)| fields);
     let mut fields = fields.unwrap_or_default().split_whitespace();

@@ -1,8 +1,8 @@
-//! Takes on another configuration while the agent runs: services, checks, metadata of the node,
-//! answers of DNS, watches, limits, log level.
+//! Configuration reload: services, checks, node metadata, DNS settings, watches, limits and log
+//! level.
 //!
-//! **Invariant**: a configuration is taken on whole or not at all. What fails, fails before the
-//! first change; what only a restart can change is named in the log and stays as it is.
+//! **Invariant**: a configuration is applied completely or not at all. Anything that can fail does
+//! so before the first change. Settings that need a restart are logged and stay unchanged.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -25,19 +25,19 @@ use super::logging::Dial;
 use crate::config::{Config, ConfigError, KeyValues};
 use crate::watch::Watches;
 
-/// Reloads that may be under way or wait for the one that is.
+/// Maximum reloads running or queued.
 const RELOADS_MAX: usize = 16;
 
-/// What a reload changes.
+/// The components that a reload updates.
 #[derive(Debug)]
 pub(super) struct Parts {
     pub(super) local: Local,
     pub(super) answers: Option<Answers>,
-    /// How much the catalog may take.
+    /// The catalog's memory limits.
     pub(super) capacity: Arc<Capacity>,
-    /// Connections of one address to the agent RPC, on a server.
+    /// The per-address connection limit of the agent RPC, on a server.
     pub(super) rpc_connections_of_client_max: Option<Arc<AtomicUsize>>,
-    /// The log, where this agent has the process for itself.
+    /// The log level, if this agent owns the process's log.
     pub(super) dial: Option<Dial>,
     /// Runs the reloads.
     pub(super) tasks: Tasks,
@@ -47,9 +47,9 @@ pub(super) struct Parts {
 #[derive(Debug)]
 pub(super) struct Reloader {
     parts: Parts,
-    /// Set once HTTP and the watches have started, which are last.
+    /// Set once HTTP and the watches, which start last, are running.
     front: OnceLock<(http::Handle, Watches)>,
-    /// What was written when the agent started.
+    /// The configured values at startup.
     started: KeyValues,
     running: Mutex<Config>,
     shown: ArcSwap<Value>,
@@ -72,7 +72,7 @@ enum ReloadFailure {
 }
 
 impl Reloader {
-    /// For an agent that runs with `config`.
+    /// Creates a reloader for an agent running with `config`.
     pub(super) fn new(config: &Config, parts: Parts) -> Self {
         Self {
             parts,
@@ -84,18 +84,18 @@ impl Reloader {
         }
     }
 
-    /// HTTP runs: from here on reloads are taken.
+    /// Enables reloads, once HTTP is running.
     pub(super) fn started(&self, http: http::Handle, watches: Watches) {
         drop(self.front.set((http, watches)));
     }
 
-    /// The configuration in force, for people to read.
+    /// Returns the active configuration, for display.
     pub(super) fn shown(&self) -> Arc<Value> {
         self.shown.load_full()
     }
 
-    /// Begins a reload, which goes on though no caller waits for it: it must not stop half-way with
-    /// the request that asked for it. The result, which is also logged.
+    /// Starts a reload and returns a future of its result, which is also logged. The reload
+    /// continues if the future is dropped, so a cancelled request cannot stop it halfway.
     pub(super) fn begin(self: &Arc<Self>) -> ReloadFuture {
         let Ok(turn) = Arc::clone(&self.turns).try_acquire_owned() else {
             let reason = format!("{RELOADS_MAX} reloads are under way, which is the limit");
@@ -140,6 +140,7 @@ impl Reloader {
         let answers = self.answers(&next)?;
         let limits = next.local.limits.clone();
         self.parts.local.load(&next.definitions, limits).await?;
+        // Nothing below can fail, so the reload applies completely from here on.
         if let (Some(running), Some(settings)) = (&self.parts.answers, answers) {
             running.store(settings);
         }
@@ -165,7 +166,7 @@ impl Reloader {
         Ok(())
     }
 
-    /// Has DNS know that this machine's interfaces are in these networks now.
+    /// Updates DNS with the current networks of the host's interfaces.
     pub(super) async fn set_own_networks(&self, networks: Vec<Network>) {
         let mut running = self.running.lock().await;
         if running.answers.own_networks == networks {

@@ -1,5 +1,5 @@
-//! A server among the others: where Raft finds them, how it founds or enters a cluster, and how old
-//! what DNS answers from may be.
+//! Connects a server to its cluster: peer addresses for Raft, bootstrap, and the staleness of the
+//! state that DNS serves.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,13 +23,13 @@ use herald_types::{Datacenter, MemberStatus};
 use super::leave::Seat;
 use crate::config::Config;
 
-/// How often what DNS is told of the last word from the leader is brought up to date: a fraction of
-/// the age from which an answer counts as stale.
+/// How often DNS is updated with the last leader contact: a fraction of the age at which an answer
+/// is stale.
 const FRESHNESS: Duration = Duration::from_millis(200);
-/// Longest wait at the start for a server that founds a cluster alone to lead it.
+/// How long startup waits for a server that bootstraps alone to become the leader.
 const LEAD: Duration = Duration::from_secs(2);
 
-/// The servers that gossip knows, at the addresses that it knows.
+/// Resolves server IDs to their addresses in gossip.
 struct GossipPeers(Pool);
 
 impl Peers for GossipPeers {
@@ -37,7 +37,7 @@ impl Peers for GossipPeers {
         let members = self.0.members();
         let servers = members.iter().filter_map(tags::Server::of);
         let mut same = servers.filter(|server| server.id.map(ServerId::from) == Some(id));
-        // A machine with another name now was another member before.
+        // A renamed machine has two members with the same ID; prefer the alive one.
         let last = same
             .clone()
             .find(|server| server.status == MemberStatus::Alive);
@@ -45,12 +45,12 @@ impl Peers for GossipPeers {
     }
 }
 
-/// Where Raft looks for the other servers.
+/// Returns the address resolver for Raft.
 pub(super) fn peers(lan: &Pool) -> Arc<dyn Peers> {
     Arc::new(GossipPeers(lan.clone()))
 }
 
-/// This server as a part of the cluster.
+/// Builds the local server's cluster settings.
 fn own(config: &Config) -> OwnServer {
     let identity = &config.identity;
     OwnServer {
@@ -67,9 +67,8 @@ fn own(config: &Config) -> OwnServer {
     }
 }
 
-/// Has the server found a cluster if it is to, and keep the servers of the one that it leads in line
-/// with the pool. One that founds it alone leads once this returns, so that what starts after it
-/// finds a leader.
+/// Starts cluster bootstrap and autopilot. A server that bootstraps alone is the leader when this
+/// returns, so that later components find one.
 pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Tasks) {
     let own = own(config);
     let alone = own.bootstrap && !own.joins && !raft.status().is_initialized();
@@ -77,12 +76,12 @@ pub(super) async fn start(config: &Config, lan: &Pool, raft: &Raft, tasks: &Task
     if alone {
         let mut status = raft.status_changed();
         let leads = status.wait_for(|status| status.leads());
-        // One that does not lead in time goes on trying; whatever needs a leader says so.
+        // After a timeout the server keeps trying, and whatever needs a leader reports that.
         drop(tokio::time::timeout(LEAD, leads).await);
     }
 }
 
-/// Has writes say only what all servers of the datacenter can apply, as they tell in the pool.
+/// Limits writes to the operation kinds that all servers of the datacenter advertise in gossip.
 pub(super) fn follow_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks: &Tasks) {
     let (lan, api) = (lan.clone(), api.clone());
     let mut changed = lan.members_changed();
@@ -94,7 +93,7 @@ pub(super) fn follow_kinds(datacenter: Datacenter, lan: &Pool, api: &Api, tasks:
     });
 }
 
-/// Has nodes doubted whose agents go without a word: their connections with this server end.
+/// Marks nodes as unreachable when their agents vanish and their connections to this server close.
 pub(super) fn doubt_absent(
     config: &Config,
     lan: &Pool,
@@ -106,8 +105,9 @@ pub(super) fn doubt_absent(
     leader::start_doubts(config, lan, reader, raft.clone(), listener.ended(), tasks);
 }
 
-/// Tags this server in its pools once its Raft has stopped. It stays alive there, so no other agent
-/// could tell. `tasks` must end before those of Raft, or an ordinary stop would count.
+/// Tags this server in its pools once its Raft has stopped, since it stays alive in gossip and no
+/// agent could tell otherwise. `tasks` must stop before Raft's, or a normal shutdown would set the
+/// tag.
 pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks) {
     let (Membership { lan, wan }, mut status) = (membership.clone(), raft.status_changed());
     tasks.spawn(async move {
@@ -128,7 +128,7 @@ pub(super) fn announce_stop(membership: &Membership, raft: &Raft, tasks: &Tasks)
     });
 }
 
-/// The server's place in the cluster, which it gives up when it leaves.
+/// Returns the server's Raft membership, which it gives up when it leaves.
 pub(super) fn seat(config: &Config, raft: Option<&Raft>) -> Option<Seat> {
     raft.map(|raft| Seat {
         id: config.raft.id,
@@ -137,7 +137,7 @@ pub(super) fn seat(config: &Config, raft: Option<&Raft>) -> Option<Seat> {
     })
 }
 
-/// Keeps `freshness`, how far what DNS answers from may lag behind, up to date from now on.
+/// Keeps `freshness`, the staleness of the state that DNS serves, up to date.
 pub(super) fn keep_fresh(own: ServerId, raft: &Raft, freshness: &Arc<Freshness>, tasks: &Tasks) {
     let status = raft.status();
     tell(own, &status, freshness);
@@ -155,7 +155,7 @@ async fn follow(own: ServerId, raft: Raft, freshness: Arc<Freshness>) {
     }
 }
 
-/// Waits for another status; for ever if there can be none.
+/// Waits for a status change. Never completes once the sender is gone.
 async fn changed(status: &mut watch::Receiver<Arc<Status>>) {
     if status.changed().await.is_err() {
         std::future::pending::<()>().await;
@@ -206,7 +206,7 @@ mod tests {
         assert!(!has(&Status::default()));
         assert!(!has(&learner(true, 7)));
         assert!(!has(&learner(false, 8)));
-        // It need not vote: a fourth server waits for a fifth one.
+        // It need not be a voter: a fourth server waits for a fifth.
         assert!(has(&learner(false, 7)));
         assert!(!has(&status(Role::Follower, true, 0)));
         assert!(has(&status(Role::Follower, true, 1)));

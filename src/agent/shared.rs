@@ -1,4 +1,5 @@
-//! The agent's way to shared state: its own catalog and its part in the cluster, or the servers.
+//! Opens the agent's access to shared state: a server's own catalog and Raft, or a client agent's
+//! connection to the servers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,18 +14,18 @@ use herald_store as store;
 use super::{Layers, StartError, answers, client, datacenters, elections, servers, streaming};
 use crate::config::Config;
 
-/// The way to shared state, and DNS, which answers from it.
+/// The handles to shared state, and to DNS, which serves it.
 pub(super) struct StateHandles {
     pub(super) api: Api,
     pub(super) reader: store::Reader,
-    /// This server's part in the cluster; `None` on a client agent.
+    /// This server's Raft handle. `None` on a client agent.
     pub(super) raft: Option<raft::Raft>,
-    /// What DNS is told of the state that it answers from.
+    /// The staleness of the state that DNS serves.
     pub(super) freshness: Arc<dns::Freshness>,
     pub(super) dns: Option<answers::DnsHandles>,
 }
 
-/// What a server has before it is a member.
+/// What a server opens before it joins any pool.
 pub(super) struct Server {
     writer: store::Writer,
     reader: store::Reader,
@@ -36,11 +37,11 @@ pub(super) struct Server {
     storage: raft::Storage,
 }
 
-/// Opens what a server has kept, so that one that cannot start is never a member. `None` on a client
-/// agent.
+/// Opens a server's persisted state, so that a server that cannot start never becomes a member.
+/// Returns `None` on a client agent.
 ///
-/// DNS starts as soon as there is something that will hold the state: what is asked before it is
-/// there waits for it.
+/// DNS starts as soon as the store exists. Queries that arrive before the state is loaded wait for
+/// it.
 pub(super) async fn open_server(
     config: &Config,
     metrics: &Metrics,
@@ -70,8 +71,8 @@ pub(super) async fn open_server(
     }))
 }
 
-/// Shared state: on a server a catalog of its own, what orders the writes to it, and what keeps
-/// the members in it. A client agent asks the servers that the pool knows.
+/// Opens the shared state. A server starts its catalog, Raft and the leader duties. A client agent
+/// forwards to the servers in the pool.
 pub(super) async fn open(
     config: &Config,
     server: Option<Server>,
@@ -120,7 +121,7 @@ pub(super) async fn open(
         .in_pools(Some(membership.clone()))
         .beside(others)
         .across(&config.calls, metrics, &layers.middle);
-    // Also without DNS: cached reads use the views of other datacenters.
+    // Needed even without DNS: cached reads use the views of other datacenters.
     if let Some(wan) = &membership.wan {
         server
             .datacenters
@@ -150,7 +151,7 @@ pub(super) async fn open(
     })
 }
 
-/// Hands the limits on memory to a server, at its start and at a reload.
+/// Applies the memory limits to a server, at startup and on reload.
 pub(super) fn limit_memory(capacity: &Capacity, config: &Config) {
     capacity.catalog.set_octets_max(config.catalog_octets_max);
     capacity.kv.set_octets_max(config.kv_octets_max);

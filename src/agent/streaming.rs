@@ -1,7 +1,7 @@
-//! Warns of client agents that wait for changes in a way that herald does not have yet.
+//! Warns about client agents that use Consul's streaming backend, which herald lacks.
 //!
-//! Consul's agents from 1.10 on take the rows of waiting reads from a stream of changes, unless they
-//! are told not to. Where a server has no such stream, they may say that a service has no instances.
+//! From 1.10 on, Consul agents serve blocking queries from a change stream by default. If the
+//! server has no such stream, they may report that a service has no instances.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,17 +11,16 @@ use herald_gossip::pool::Pool;
 use herald_gossip::tags::{self, Build};
 use herald_types::Member;
 
-/// The first release whose agents do that by themselves.
+/// The first release that uses streaming by default.
 const SINCE: Build = Build {
     major: 1,
     minor: 10,
     patch: 0,
 };
-/// Shortest time between two looks at the members.
+/// Minimum interval between two scans of the members.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Writes one warning for each such member of the LAN pool, and another one if it comes with another
-/// release.
+/// Logs one warning for each such member of the LAN pool, and another if its version changes.
 pub(super) fn warn(lan: &Pool, tasks: &Tasks) {
     let lan = lan.clone();
     tasks.spawn(async move {
@@ -47,7 +46,7 @@ pub(super) fn warn(lan: &Pool, tasks: &Tasks) {
     });
 }
 
-/// Names and releases of the members that do so.
+/// Returns the names and versions of the members that use streaming by default.
 fn streaming(members: &[Member]) -> BTreeSet<(String, String)> {
     let others = members
         .iter()

@@ -1,12 +1,11 @@
-//! Commands of the reference that herald does not have: those that come with a feature that is not
-//! there yet, and those that it does not offer. Each is refused by name, with the reason, so that a
-//! script that needs one fails at once and says why.
+//! Consul commands that herald does not have, either yet or by design. Each is rejected by name
+//! with a reason, so that a script that needs one fails immediately and says why.
 
 use anyhow::anyhow;
 
 use super::Exit;
 
-/// The refusal of the command `name`; `None` if it is not one of these.
+/// Returns the error for an unsupported command, or `None` if `name` is not one.
 pub(super) fn refusal(name: &str) -> Option<Exit> {
     let reason = match name {
         "snapshot" => "not there yet: herald does not hand out snapshots",

@@ -41,20 +41,20 @@ fn datacenters(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Lists the nodes of a datacenter, all or those that meet every condition given.
+/// Lists the nodes of a datacenter that match all given conditions.
 #[derive(Debug, clap::Parser)]
 struct NodesOptions {
     #[command(flatten)]
     connection: Connection,
     #[command(flatten)]
     read: ServerRead,
-    /// Show whole ids, tagged addresses and metadata.
+    /// Show full IDs, tagged addresses and metadata.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     detailed: bool,
-    /// Only nodes for which this filter expression holds.
+    /// Only nodes that match this filter expression.
     #[arg(long, value_name = "expression")]
     filter: Option<String>,
-    /// Nearest to this node first; `_agent` is the agent's own.
+    /// Sort by round-trip time from this node; `_agent` means the agent's own node.
     #[arg(long, value_name = "node")]
     near: Option<String>,
     /// Only nodes with this metadata; may be repeated.
@@ -65,7 +65,7 @@ struct NodesOptions {
     service: Option<String>,
 }
 
-/// A node, as both `catalog/nodes` and `catalog/service` show it.
+/// A node as returned by both `catalog/nodes` and `catalog/service`.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Node {
@@ -117,7 +117,7 @@ fn nodes(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// `key=value` conditions as query parameters.
+/// Converts `key=value` conditions to `node-meta` query parameters.
 fn meta_parameters(conditions: &[String]) -> anyhow::Result<Vec<String>> {
     let parameter = |condition: &String| {
         let (key, value) = condition
@@ -135,7 +135,7 @@ struct ServicesOptions {
     connection: Connection,
     #[command(flatten)]
     read: ServerRead,
-    /// Only instances for which this filter expression holds; agents take it with -node only.
+    /// Only instances that match this filter expression; agents accept it only with -node.
     #[arg(long, value_name = "expression")]
     filter: Option<String>,
     /// Only services on this node.

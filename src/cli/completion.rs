@@ -1,4 +1,4 @@
-//! `herald completion`: scripts that complete commands and flags in a shell.
+//! `herald completion`: shell completion scripts.
 
 use clap_complete::Shell;
 use regex::Regex;
@@ -6,11 +6,11 @@ use regex::Regex;
 use super::tree::tree;
 use super::{Exit, flags, print};
 
-/// Prints a script that completes commands and flags in bash, zsh or fish, for example with
+/// Prints a completion script for bash, zsh or fish. For example:
 /// `source <(herald completion bash)`.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
-    /// Shell to write for: bash, zsh or fish.
+    /// Shell to generate the script for: bash, zsh or fish.
     #[arg(value_parser = ["bash", "zsh", "fish"])]
     shell: Vec<String>,
 }
@@ -29,26 +29,26 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Generates clap's script, whose flags have two dashes where people type one.
+/// Generates clap's script, in which flags have two dashes instead of one.
 fn generate(shell: Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut tree(), "herald", &mut script);
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// Words to offer and branches of a `case` begin with the flag.
+/// Rewrites flags to one dash in bash's word lists and `case` branches.
 fn bash(script: &str) -> String {
     replace(script, r#"(?m)(^ +| |")--([a-z])"#, "$1-$2")
 }
 
-/// Specifications stand one a line, in quotes. Without `-s`, which is for stacked letters, `-wan`
-/// is one flag and not three.
+/// Rewrites flags to one dash in zsh's option specs, which are quoted and one per line. Also drops
+/// `-s` (option stacking), so that `-wan` is one flag and not three.
 fn zsh(script: &str) -> String {
     let script = replace(script, r"(?m)^'(\*)?--([a-z])", "'$1-$2");
     replace(&script, r"_arguments_options=\(-s ", "_arguments_options=(")
 }
 
-/// `-o` declares a long flag with one dash, `-l` one with two.
+/// Rewrites fish's `-l` (long flag with two dashes) to `-o` (one dash).
 fn fish(script: &str) -> String {
     replace(
         script,

@@ -1,4 +1,4 @@
-//! The flags and variables that say which agent a command asks, and with which credentials.
+//! The flags and environment variables that select an agent and the credentials to use.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,61 +11,63 @@ use super::environment::{ADDRESS_FILE, switch, value, variable};
 pub(super) use herald_client::http::with_query;
 use herald_client::http::{HttpAddress, HttpClient, encode};
 
-/// Longest time for one request.
+/// Timeout for one request.
 const LIMIT: Duration = Duration::from_secs(60);
-/// Where agents listen unless told otherwise.
+/// The default HTTP address of an agent.
 const ADDRESS: &str = "127.0.0.1:8500";
-/// Port of the HTTP interface of an agent of which only another port is known.
+/// The HTTP port to assume when only an agent's RPC address is given.
 const PORT: u16 = 8500;
 
-/// Flags of every command that asks an agent.
+/// Flags shared by every command that talks to an agent.
 #[derive(Debug, clap::Args)]
 pub(super) struct Connection {
-    /// File of the authorities that the agent's certificate must come from. Also
-    /// `HERALD_CACERT` or `CONSUL_CACERT`. Default: those of the system.
+    /// CA file for verifying the agent's certificate. Also `HERALD_CACERT` or `CONSUL_CACERT`.
+    /// Default: the system's CAs.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
     ca_file: Option<PathBuf>,
-    /// Directory of such files. Also `HERALD_CAPATH` or `CONSUL_CAPATH`.
+    /// Directory of CA files. Also `HERALD_CAPATH` or `CONSUL_CAPATH`.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::DirPath)]
     ca_path: Option<PathBuf>,
-    /// File of the certificate to present. Also `HERALD_CLIENT_CERT` or `CONSUL_CLIENT_CERT`.
+    /// Client certificate file. Also `HERALD_CLIENT_CERT` or `CONSUL_CLIENT_CERT`.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
     client_cert: Option<PathBuf>,
-    /// File of that certificate's key. Also `HERALD_CLIENT_KEY` or `CONSUL_CLIENT_KEY`.
+    /// Key file for the client certificate. Also `HERALD_CLIENT_KEY` or `CONSUL_CLIENT_KEY`.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
     client_key: Option<PathBuf>,
     /// Address of the agent's HTTP interface: host:port, http://host:port, https://host:port or
     /// `unix:///path`. Also `HERALD_HTTP_ADDR` or `CONSUL_HTTP_ADDR`. Default 127.0.0.1:8500.
     #[arg(long, value_name = "address")]
     http_addr: Option<String>,
-    /// Host to ask, in the form of old guides, host:8400. Its port 8500 is asked over HTTP.
+    /// Legacy agent address from old guides, such as host:8400. The command uses HTTP on port 8500
+    /// of that host.
     #[arg(long, value_name = "address")]
     rpc_addr: Option<String>,
-    /// Name that the agent's certificate must carry. Also `HERALD_TLS_SERVER_NAME` or
+    /// Server name to verify the agent's certificate against. Also `HERALD_TLS_SERVER_NAME` or
     /// `CONSUL_TLS_SERVER_NAME`. Default: the host of the address.
     #[arg(long, value_name = "name")]
     tls_server_name: Option<String>,
     /// Token sent with each request. Also `HERALD_HTTP_TOKEN` or `CONSUL_HTTP_TOKEN`.
     #[arg(long, value_name = "token")]
     token: Option<String>,
-    /// File that holds the token. Also `HERALD_HTTP_TOKEN_FILE` or `CONSUL_HTTP_TOKEN_FILE`.
+    /// File that contains the token. Also `HERALD_HTTP_TOKEN_FILE` or `CONSUL_HTTP_TOKEN_FILE`.
     #[arg(long, value_name = "path", value_hint = clap::ValueHint::FilePath)]
     token_file: Option<String>,
 }
 
-/// Flags of commands that read shared state.
+/// Flags shared by commands that read replicated state.
 #[derive(Debug, clap::Args)]
 pub(super) struct ServerRead {
-    /// Datacenter to ask; default is the agent's own.
+    /// Datacenter to query. Default: the agent's own.
     #[arg(long, value_name = "name")]
     pub(super) datacenter: Option<String>,
-    /// Let any server answer, not only the leader.
+    /// Let any server respond, not only the leader.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     pub(super) stale: bool,
 }
 
 impl Connection {
-    /// A client of the agent that flags, then variables, then the default name.
+    /// Builds an HTTP client for the agent. Flags override environment variables, which override
+    /// the defaults.
     pub(super) fn client(&self) -> Result<HttpClient> {
         let address = self.address()?;
         let mut client = HttpClient::new(address.clone(), self.read_token()?, LIMIT);
@@ -81,7 +83,7 @@ impl Connection {
         Ok(client)
     }
 
-    /// Gives the address of the agent's HTTP interface.
+    /// Returns the agent's HTTP address.
     pub(super) fn address(&self) -> Result<HttpAddress> {
         let address = match (&self.http_addr, &self.rpc_addr) {
             (Some(_), Some(_)) => {
@@ -107,7 +109,7 @@ impl Connection {
         let (ca_file, ca_path) = match (&self.ca_file, &self.ca_path) {
             (None, None) => {
                 let file = path(&None, "CACERT");
-                // Of two variables the file counts, as it does for scripts that set both.
+                // If both variables are set, the file wins, as scripts that set both expect.
                 let directory = path(&None, "CAPATH").filter(|_| file.is_none());
                 (file, directory)
             }
@@ -126,7 +128,7 @@ impl Connection {
         })
     }
 
-    /// The first flag given that only TLS has a use for.
+    /// Returns the first TLS-only flag that is set.
     fn flag_of_tls(&self) -> Option<&'static str> {
         let flags = [
             ("-ca-file", self.ca_file.is_some()),
@@ -157,26 +159,26 @@ impl Connection {
 }
 
 impl ServerRead {
-    /// These flags as query parameters.
+    /// Converts these flags to query parameters.
     pub(super) fn parameters(&self) -> Vec<String> {
         let mut parameters = self.datacenter();
         parameters.extend(self.stale.then(|| "stale=".to_owned()));
         parameters
     }
 
-    /// Gives the query parameter of `-datacenter` alone.
+    /// Returns only the query parameter for `-datacenter`.
     pub(super) fn datacenter(&self) -> Vec<String> {
         parameter("dc", self.datacenter.as_slice())
     }
 }
 
-/// `name=value` for a query string, once for each of `values`.
+/// Returns an encoded `name=value` query parameter for each of `values`.
 pub(super) fn parameter(name: &str, values: &[String]) -> Vec<String> {
     let pair = |value: &String| format!("{name}={}", encode(value));
     values.iter().map(pair).collect()
 }
 
-/// Gives the address that the agent of this container has left, or else the usual one.
+/// Returns the address that this container's agent wrote to the address file, or else the default.
 fn default_address() -> Result<HttpAddress> {
     let left = value(ADDRESS_FILE).and_then(|path| std::fs::read_to_string(path).ok());
     left.as_deref()
@@ -186,7 +188,7 @@ fn default_address() -> Result<HttpAddress> {
         .with_context(|| format!("the file of HERALD_{ADDRESS_FILE}"))
 }
 
-/// The HTTP interface of the host whose RPC interface old guides name; says so.
+/// Converts a legacy `-rpc-addr` to the same host's HTTP address, and prints a notice.
 fn rpc_address(text: &str) -> Result<HttpAddress> {
     let Ok(HttpAddress::Plain(mut target) | HttpAddress::Secure(mut target)) = text.parse() else {
         bail!("-rpc-addr {text:?} is not of the form host:port");

@@ -1,7 +1,7 @@
 //! `herald container`: the entry point of the image, and the init process of its containers.
 //!
-//! The command runs as a child. The first process of a container inherits the orphans of script checks and
-//! must reap them; an agent that did so itself would take the exit status away from its own checks.
+//! The command runs as a child process. PID 1 inherits the orphans of script checks and must reap
+//! them, and an agent that did so itself would steal the exit statuses of its own checks.
 
 use std::os::unix::process::ExitStatusExt as _;
 
@@ -11,24 +11,24 @@ use herald_health::subprocess::{Foreground, Input, Outcome, SignalPolicy, Signal
 
 use super::{COMMANDS, Exit, absent, block_on, environment, flags, unknown};
 
-/// The program decides what each signal means, and the engine how long a stop may take.
+/// The program decides what each signal means, and the container engine how long a stop may take.
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     interrupts: |_| false,
     may_suspend: true,
 };
-/// The command of a container that is given none.
+/// The command to run if none is given.
 const DEFAULT: [&str; 4] = ["agent", "-dev", "-client", "0.0.0.0"];
-/// The flags that `agent` gets, each with the variable that changes it and its default.
+/// The flags added to `agent`, each with its overriding environment variable and its default.
 const DIRECTORIES: [(&str, &str, &str); 2] = [
     ("-data-dir", "DATA_DIR", "/consul/data"),
     ("-config-dir", "CONFIG_DIR", "/consul/config"),
 ];
 
-/// Runs a command of herald, or another program, as the first process of a container.
+/// Runs a herald command, or another program, as the first process of a container.
 ///
 /// `agent` gets `-data-dir /consul/data` and `-config-dir /consul/config`, or the directories in
-/// `CONSUL_DATA_DIR` and `CONSUL_CONFIG_DIR`. No command means `agent -dev -client 0.0.0.0`. Signals and
-/// the terminal are passed on, orphans are reaped, and the exit code is that of the command.
+/// `CONSUL_DATA_DIR` and `CONSUL_CONFIG_DIR`. The default command is `agent -dev -client 0.0.0.0`.
+/// Signals and the terminal are forwarded, orphans are reaped, and the exit code is the command's.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// The command or program, with its arguments.
@@ -47,7 +47,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Err(Exit::Code(block_on(supervise(name, &args))??))
 }
 
-/// Chooses the program for the first word, with the arguments that go before the user's own.
+/// Returns the program to run for `name`, with the arguments that precede the user's own.
 fn program(name: &str) -> Result<Vec<String>> {
     let is_command = COMMANDS.iter().any(|command| command.name == name);
     if !is_command && !name.starts_with('-') && absent::refusal(name).is_none() {
@@ -66,7 +66,7 @@ fn program(name: &str) -> Result<Vec<String>> {
     Ok(args)
 }
 
-/// Runs `args` to their end, and returns the exit code as a shell would.
+/// Runs `args` to completion and returns the exit code as a shell would.
 async fn supervise(name: &str, args: &[String]) -> Result<u8> {
     let mut signals = Signals::listen()?;
     let mut program = match Foreground::start(args, &[], Input::Inherited, SIGNAL_POLICY) {

@@ -1,5 +1,5 @@
-//! `herald demo`: one command shows the whole way from a registration over HTTP to answers over
-//! DNS. It checks what it shows and fails if an answer is not what it must be.
+//! `herald demo`: walks from registration over HTTP to answers over DNS. It verifies each answer
+//! and fails if one is wrong.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,22 +16,22 @@ use super::{Exit, VERSION, flags, print};
 use crate::agent::Agent;
 use crate::config::{Config, Flags, Setting, SettingValue};
 
-/// Longest time for one question or request.
+/// Timeout for one DNS query or HTTP request.
 const LIMIT: Duration = Duration::from_secs(10);
-/// Octets that the questions leave room for, as resolvers do.
+/// The EDNS payload size that the queries advertise, as resolvers do.
 const EDNS_OCTETS: u16 = 1232;
-/// The instances: id, address and port.
+/// The demo's instances: ID, address and port.
 const INSTANCES: [(&str, &str, u16); 3] = [
     ("hello-1", "10.0.0.1", 8001),
     ("hello-2", "10.0.0.2", 8002),
     ("hello-3", "10.0.0.3", 8003),
 ];
 
-/// Starts an agent on free ports, registers three instances of a service, asks for them over DNS,
-/// and lets one fail.
+/// Starts an agent on free ports, registers three instances of a service, queries them over DNS,
+/// and makes one fail.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
-    /// Keep running afterwards and print what to type to try more.
+    /// Keep the agent running afterwards, and print more commands to try.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     stay: bool,
 }
@@ -87,7 +87,7 @@ async fn show(agent: &Agent, stay: bool) -> Result<()> {
     Ok(())
 }
 
-/// One line about what happens next.
+/// Prints a heading for the next step.
 fn say(text: &str) {
     print(&format!("\n==> {text}\n"));
 }
@@ -134,7 +134,7 @@ impl Stage {
         expect_glue(&answer, rest.len())
     }
 
-    /// Sends a request and shows it.
+    /// Prints and sends a request.
     async fn put(&self, path: &str, body: &Value) -> Result<()> {
         let shown = match body {
             Value::Null => String::new(),
@@ -145,7 +145,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Asks a question and shows it with its answer.
+    /// Sends a DNS query and prints it with its answer.
     async fn dig(&self, question: &str) -> Result<Answer> {
         let (ip, port) = (self.dns.ip(), self.dns.port());
         print(&format!(
@@ -174,7 +174,7 @@ impl Stage {
     }
 }
 
-/// Fails unless an answer is what it must be.
+/// Fails unless `found` equals `expected`.
 fn expect<T, E>(what: &str, found: &[T], expected: &[E]) -> Result<()>
 where
     T: PartialEq<E> + std::fmt::Debug,
@@ -186,7 +186,7 @@ where
     Ok(())
 }
 
-/// Fails unless every target comes with its address, which spares clients a second query.
+/// Fails unless every target has a glue address, which saves clients a second query.
 fn expect_glue(answer: &Answer, count: usize) -> Result<()> {
     let with_address = answer
         .targets()

@@ -1,13 +1,14 @@
-//! Environment variables. Each has two names, `HERALD_…` and `CONSUL_…`; the first wins.
+//! Environment variables. Each has a `HERALD_…` and a `CONSUL_…` name, and the former takes
+//! precedence.
 
 use anyhow::{Result, bail};
 
 use super::flags;
 
-/// Names a file in which an agent leaves its HTTP address, and commands find it.
+/// The variable that names a file where an agent writes its HTTP address for commands to find.
 pub(super) const ADDRESS_FILE: &str = "HTTP_ADDR_FILE";
 
-/// Gives the full name and the value of a variable. An empty one is not set.
+/// Returns the full name and value of a variable. An empty variable counts as unset.
 pub(super) fn variable(name: &str) -> Option<(String, String)> {
     ["HERALD_", "CONSUL_"]
         .iter()
@@ -20,7 +21,7 @@ pub(super) fn value(name: &str) -> Option<String> {
     variable(name).map(|(_, value)| value)
 }
 
-/// A variable that is true or false.
+/// Parses a boolean variable.
 pub(super) fn switch(name: &str) -> Result<Option<bool>> {
     let Some((name, value)) = variable(name) else {
         return Ok(None);

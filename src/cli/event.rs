@@ -1,4 +1,4 @@
-//! `herald event`: tells the agents of a datacenter something.
+//! `herald event`: fires a user event.
 
 use anyhow::{Context, Result, bail};
 use serde::Deserialize;
@@ -9,8 +9,8 @@ use super::connection::{Connection, with_query};
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
-/// Sends an event with a name and perhaps a payload to all agents of the datacenter, or to those
-/// that filters choose. `/v1/event/list` shows the events that an agent has been sent.
+/// Sends a named event with an optional payload to all agents of the datacenter, or to those that
+/// match the filters. `/v1/event/list` shows the events that an agent has received.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -20,21 +20,21 @@ pub(super) struct Options {
     name: String,
     #[command(flatten)]
     recipients: Recipients,
-    /// What the event carries.
+    /// Payload of the event.
     payload: Vec<String>,
 }
 
-/// Flags that choose the agents for which an event is meant.
+/// Flags that select the agents an event is meant for.
 #[derive(Debug, clap::Args)]
 pub(super) struct Recipients {
-    /// Only for nodes whose name matches this regular expression.
+    /// Only nodes whose name matches this regular expression.
     #[arg(long, value_name = "expression", default_value = "")]
     node: String,
-    /// Only for nodes with a service whose name matches this regular expression.
+    /// Only nodes with a service whose name matches this regular expression.
     #[arg(long, value_name = "expression", default_value = "")]
     service: String,
-    /// Only for nodes where such a service has a tag that matches this regular expression. Only
-    /// with -service.
+    /// Only nodes where that service has a tag that matches this regular expression. Requires
+    /// -service.
     #[arg(long, value_name = "expression", default_value = "")]
     tag: String,
 }
@@ -78,7 +78,7 @@ impl Recipients {
         Ok(())
     }
 
-    /// Sends them an event, with further query `parameters`, and gives its id.
+    /// Fires an event at these recipients, with extra query `parameters`, and returns its ID.
     pub(super) async fn fire(
         &self,
         client: &HttpClient,

@@ -1,4 +1,5 @@
-//! `herald exec`: has agents run a command, and shows their output. `crate::exec` has the protocol.
+//! `herald exec`: runs a command on agents and shows their output. The protocol is in
+//! `crate::exec`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -25,13 +26,14 @@ use crate::exec::{Address, Job, Reply};
 
 const SESSION_NAME: &str = "Remote Exec";
 const SESSION_TTL: Duration = Duration::from_secs(15);
-/// Longest value of `-wait` and `-wait-repl`.
+/// Maximum value of `-wait` and `-wait-repl`.
 const WAIT_MAX: Duration = Duration::from_secs(86_400);
-/// Exit code if a command failed, or an agent did not finish.
+/// Exit code if the command failed or did not finish on an agent.
 const FAILED: u8 = 2;
 
-/// Runs a command on all agents with `disable_remote_exec = false`, or on those that filters choose,
-/// and shows their output. The exit code is 2 if the command failed or did not finish on any of them.
+/// Runs a command on all agents with `disable_remote_exec = false`, or on those that match the
+/// filters, and shows their output. The exit code is 2 if the command failed or did not finish on
+/// any of them.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -40,22 +42,23 @@ pub(super) struct Options {
     read: ServerRead,
     #[command(flatten)]
     recipients: Recipients,
-    /// Start of the keys that hold the command and its output.
+    /// KV prefix under which the command and its output are stored.
     #[arg(long, value_name = "prefix", default_value = "_rexec")]
     prefix: String,
-    /// Run the command through a shell; -shell=false runs it itself.
+    /// Run the command through a shell; -shell=false runs it directly.
     #[arg(long, num_args = 0..=1, default_value_t = true)]
     shell: bool,
-    /// Also show each step, and each agent that acknowledges.
+    /// Also show each step and each agent's acknowledgement.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     verbose: bool,
-    /// Time without any reply after which to end; twice that while an agent has not finished.
+    /// How long to wait without a reply before finishing; doubled while an agent is still running
+    /// the command.
     #[arg(long, value_name = "duration", value_parser = wait, default_value = "2s")]
     wait: Duration,
-    /// Time for all servers to learn of the command before the agents do.
+    /// How long to wait for the command to replicate to all servers before notifying the agents.
     #[arg(long, value_name = "duration", value_parser = wait, default_value = "200ms")]
     wait_repl: Duration,
-    /// Command with its arguments, or - for a script on standard input.
+    /// Command with its arguments, or - to read a script from standard input.
     #[arg(trailing_var_arg = true, value_hint = clap::ValueHint::CommandWithArguments)]
     command: Vec<String>,
 }
@@ -110,7 +113,7 @@ impl Options {
         Ok(job)
     }
 
-    /// Runs the job within a session of its own; tells whether it succeeded wherever it started.
+    /// Runs the job in its own session. Returns whether it succeeded everywhere it started.
     async fn execute(&self, client: &HttpClient, job: &Job) -> Result<bool> {
         let mut interruption = Interruption::listen()?;
         let sessions = SessionClient::new(client.clone(), self.read.datacenter());
@@ -126,7 +129,7 @@ impl Options {
             Err(loss) = sessions.keep_alive(&session) => Err(loss.into()),
             () = interruption.wait() => Err(anyhow!("Interrupted")),
         };
-        // That deletes the keys too. If it fails, the end of the TTL does the same.
+        // This also deletes the job's keys. If it fails, TTL expiry does the same.
         if let Err(error) = sessions.destroy(&session.id).await {
             eprintln!("Failed to destroy session: {}", escape(&error.to_string()));
         }
@@ -143,7 +146,7 @@ impl Options {
                 .create(SESSION_NAME, SESSION_TTL, Behavior::Delete)
                 .await?);
         }
-        // Another datacenter does not know the agent's node, so one of its servers stands in.
+        // A remote datacenter does not know this agent's node, so use one of its servers.
         let parameters = [self.read.parameters(), vec!["passing=1".to_owned()]].concat();
         let path = with_query("/v1/health/service/consul", &parameters);
         let servers: Value = client.get(&path).await?;
@@ -172,7 +175,7 @@ impl Options {
         let stored = stored.context("Failed to create job file")?;
         ensure!(stored, "Failed to create job file: {key} is locked");
         self.tell("Uploaded remote execution spec");
-        // Agents of Consul first ask any server for the job.
+        // Consul agents first try a stale read of the job, so let it replicate.
         tokio::time::sleep(self.wait_repl).await;
         let (payload, parameters) = (serde_json::to_string(address)?, self.read.datacenter());
         let id = self
@@ -198,7 +201,7 @@ impl Options {
         Ok(finished == started && progress.codes.iter().all(|code| code == "0"))
     }
 
-    /// Shows the replies as they come, until none has come for the time to wait.
+    /// Prints replies as they arrive, until none has arrived for the wait time.
     async fn follow(&self, keys: &KvClient, address: &Address) -> Result<Progress> {
         let (mut progress, mut seen) = (Progress::default(), BTreeSet::new());
         let (directory, mut index, mut deadline) =
@@ -213,7 +216,7 @@ impl Options {
                 .content
                 .iter()
                 .filter(|key| seen.insert((*key).clone()));
-            // By name, an exit code would come before the output.
+            // Sort by reply kind: in key order, an exit code would precede the output.
             let replies = new
                 .filter_map(|key| address.reply_of(key))
                 .sorted()
@@ -234,14 +237,14 @@ impl Options {
                     self.tell(&format!("==> {node}: acknowledged"));
                 }
                 progress.show(node, reply, &value.map(|it| it.value).unwrap_or_default());
-                // Heartbeats come at the pace of `wait`, so a running agent gets twice as long.
+                // Heartbeats are sent every `wait`, so allow a running agent twice as long.
                 let is_running = progress.codes.len() < progress.outputs.len();
                 deadline = clock::now() + self.wait * if is_running { 2 } else { 1 };
             }
         }
     }
 
-    /// Prints a line that only -verbose asks for.
+    /// Prints a line if `-verbose` is set.
     fn tell(&self, line: &str) {
         if self.verbose {
             print(&format!("{}\n", escape(line)));
@@ -249,16 +252,16 @@ impl Options {
     }
 }
 
-/// The replies so far.
+/// The replies received so far.
 #[derive(Default)]
 struct Progress {
-    /// One for each node that has replied.
+    /// The output of each node that has replied.
     outputs: BTreeMap<String, Output>,
     /// The exit code of each node that has finished.
     codes: Vec<String>,
 }
 
-/// The output of one node, whose parts may end within a line.
+/// The output of one node, whose chunks may end in the middle of a line.
 #[derive(Default)]
 struct Output {
     stream: Stream,
@@ -283,7 +286,7 @@ impl Progress {
 }
 
 impl Output {
-    /// Prints the lines that `octets` complete, each behind the name of the node.
+    /// Prints the lines that `bytes` complete, each prefixed with the node name.
     fn push(&mut self, node: &str, octets: &[u8]) {
         for piece in self.stream.escape_lines(octets).split_inclusive('\n') {
             self.line += piece;
@@ -294,7 +297,7 @@ impl Output {
         }
     }
 
-    /// Prints a last line that has no line feed.
+    /// Prints an unterminated last line, if there is one.
     fn end_line(&mut self, node: &str) {
         if !self.line.is_empty() {
             self.push(node, b"\n");

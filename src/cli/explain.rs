@@ -1,4 +1,4 @@
-//! `herald explain`: why a DNS question gets the answer that it gets.
+//! `herald explain`: explains how a DNS question is answered.
 
 use anyhow::{Context, Result, bail};
 use itertools::Itertools;
@@ -12,16 +12,16 @@ use super::table::{row, table};
 use super::text::{escape, escape_but_tabs, since};
 use super::{Exit, block_on, flags, print, suggestion};
 
-/// Says why a DNS question gets the answer that it gets: which rule the name falls under, why each
-/// instance is in or out, what limits leave out, and where the TTL comes from.
+/// Explains how a DNS question is answered: which rule matches the name, why each instance is
+/// included or excluded, what is omitted because of limits, and where the TTL comes from.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// `text` or `json`.
+    /// Output format: `text` or `json`.
     #[arg(long, value_name = "format", default_value = "text")]
     format: String,
-    /// The name, and the type, which is A unless given.
+    /// The DNS name, optionally followed by the record type (default A).
     #[arg(value_name = "NAME [TYPE]")]
     question: Vec<String>,
 }
@@ -128,7 +128,7 @@ fn show_answers(answers: &[ClientAnswer]) {
     }
 }
 
-/// Prints the sections of the answer in the middle row.
+/// Prints the record sections for the client in the table's middle row, UDP with EDNS.
 fn show_records(records: &Records) {
     let sections = [
         ("Answer", &records.answer),

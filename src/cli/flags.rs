@@ -1,6 +1,6 @@
-//! Flags as Go programs take them, in front of clap: one or two dashes, `-flag value` or
-//! `-flag=value`, booleans only `-flag` or `-flag=true`. Unlike there, flags may also stand behind
-//! other arguments, up to `--` or the name of a program that the command runs.
+//! Go-style flag parsing on top of clap: one or two dashes, `-flag value` or `-flag=value`, and
+//! booleans only as `-flag` or `-flag=true`. Unlike in Go, flags may also follow positional
+//! arguments, up to `--` or the name of a program that the command runs.
 
 use std::fmt::Write as _;
 
@@ -12,24 +12,24 @@ use itertools::Itertools;
 use super::Exit;
 use crate::config::nearest;
 
-/// Longest line of a help text.
+/// Maximum line length of help text.
 const COLUMNS: usize = 80;
-/// Flags of the reference for features that do not exist yet; no command has them for itself.
+/// Consul flags for features that herald does not support yet. No command defines them.
 const LATER: [&str; 2] = ["namespace", "partition"];
 
-/// Reads `arguments` into `T`; `name` is the command as typed, as in `catalog nodes`.
+/// Parses `arguments` into `T`. `name` is the command as typed, such as `catalog nodes`.
 ///
 /// # Errors
-/// `-h` was given, or something that `T` does not take.
+/// `-h` was given, or an argument is invalid for `T`.
 pub(super) fn parse<T: clap::Parser>(name: &str, arguments: &[String]) -> Result<T, Exit> {
     let matches = matches::<T>(name, arguments)?;
     Ok(T::from_arg_matches(&matches)?)
 }
 
-/// Reads `arguments` into clap's matches, which also tell where each one stood.
+/// Parses `arguments` into clap's matches, which also record each argument's position.
 ///
 /// # Errors
-/// `-h` was given, or something that `T` does not take.
+/// `-h` was given, or an argument is invalid for `T`.
 pub(super) fn matches<T: CommandFactory>(
     name: &str,
     arguments: &[String],
@@ -39,7 +39,7 @@ pub(super) fn matches<T: CommandFactory>(
     let Some(normal) = normalise(name, &command, arguments).map_err(refuse)? else {
         return Err(Exit::Help(usage(name, &command)));
     };
-    // As in Go, the last of several counts; flags that take a list gather them all.
+    // As in Go, the last occurrence of a flag wins; list flags collect all occurrences.
     let parsed = command
         .clone()
         .args_override_self(true)
@@ -47,8 +47,8 @@ pub(super) fn matches<T: CommandFactory>(
     parsed.map_err(|error| refuse(complaint(&error)))
 }
 
-/// Arguments in the one form that clap is given, `--flag=value` and all others behind `--`; `None`
-/// if help is asked for.
+/// Rewrites arguments into the form passed to clap: flags as `--flag=value`, then `--` and the
+/// positional arguments. Returns `None` if help was requested.
 fn normalise(
     name: &str,
     command: &Command,
@@ -67,7 +67,7 @@ fn normalise(
         }
         let Some(flag) = strip_dashes(argument) else {
             others.push(argument.clone());
-            // What follows the name of a program are its own arguments.
+            // Everything after a program's name belongs to that program.
             if runs_program {
                 break;
             }
@@ -80,7 +80,7 @@ fn normalise(
         let Some(known) = find(command, flag) else {
             match flag {
                 "h" | "help" => return Ok(None),
-                // The value behind a key is data, such as -5 or a PEM block.
+                // The value after a key is data, such as -5 or a PEM block.
                 _ if takes_value && others.len() == 1 => others.push(argument.clone()),
                 _ => return Err(unknown(name, command, flag)),
             }
@@ -104,8 +104,7 @@ fn normalise(
     Ok(Some(normal))
 }
 
-/// Complains about a flag that the command does not have, in one line: a page of help would hide
-/// what was wrong.
+/// Builds the error for an unknown flag. It is one line, because a page of help would bury it.
 fn unknown(name: &str, command: &Command, flag: &str) -> String {
     if LATER.contains(&flag) {
         return format!("flag not supported yet: -{flag}");
@@ -119,7 +118,7 @@ fn unknown(name: &str, command: &Command, flag: &str) -> String {
     format!("flag provided but not defined: -{flag}{advice}")
 }
 
-/// The flag without its dashes; `None` for anything else, `-` alone too.
+/// Strips the leading dashes from a flag. Returns `None` for a non-flag, including a lone `-`.
 fn strip_dashes(argument: &str) -> Option<&str> {
     let flag = argument.strip_prefix('-')?;
     let flag = flag.strip_prefix('-').unwrap_or(flag);
@@ -132,7 +131,7 @@ fn find<'a>(command: &'a Command, flag: &str) -> Option<&'a Arg> {
         .find(|argument| argument.get_long() == Some(flag))
 }
 
-/// Whether a flag may stand without a value: declared with `num_args = 0..=1`.
+/// Returns whether a flag may appear without a value, that is, has `num_args = 0..=1`.
 pub(super) fn is_boolean(argument: &Arg) -> bool {
     argument
         .get_num_args()
@@ -148,7 +147,7 @@ fn boolean(flag: &str, value: Option<&str>) -> Result<bool, String> {
     })
 }
 
-/// A truth value in the spellings that Go takes.
+/// Parses a boolean in any spelling that Go accepts.
 pub(super) fn truth(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -157,7 +156,7 @@ pub(super) fn truth(text: &str) -> Option<bool> {
     }
 }
 
-/// clap's complaint in the words of Go's flag package.
+/// Formats a clap error in the wording of Go's flag package.
 fn complaint(error: &clap::Error) -> String {
     let text = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),
@@ -192,7 +191,8 @@ fn complaint(error: &clap::Error) -> String {
     }
 }
 
-/// Names for a complaint the argument that clap shows as `--flag <value>` or `[FILES]...`.
+/// Converts clap's rendering of an argument (`--flag <value>` or `[FILES]...`) to its name in error
+/// messages.
 fn shown(argument: &str) -> String {
     let name = argument.split(['=', ' ']).next().unwrap_or_default();
     match strip_dashes(name) {
@@ -201,7 +201,7 @@ fn shown(argument: &str) -> String {
     }
 }
 
-/// The values that would do, where there are only so many.
+/// Lists the valid values, if the argument has a fixed set.
 fn expected(error: &clap::Error) -> Option<String> {
     match error.get(ContextKind::ValidValue) {
         Some(ContextValue::Strings(values)) if !values.is_empty() => {
@@ -211,7 +211,7 @@ fn expected(error: &clap::Error) -> Option<String> {
     }
 }
 
-/// The help text of a command.
+/// Renders the help text of a command.
 fn usage(name: &str, command: &Command) -> String {
     let mut text = format!("Usage: herald {name} [options]");
     for argument in command.get_positionals() {
@@ -238,14 +238,14 @@ fn usage(name: &str, command: &Command) -> String {
     text
 }
 
-/// A help text without the backticks that documentation sets around names.
+/// Returns help text without the backticks of doc comments.
 pub(super) fn plain(text: Option<&StyledStr>) -> String {
     text.map(ToString::to_string)
         .unwrap_or_default()
         .replace('`', "")
 }
 
-/// Breaks a text into lines no longer than a terminal is wide, with a margin before each.
+/// Wraps text to the help width and prefixes each line with `margin`.
 fn indent(text: Option<&StyledStr>, margin: &str) -> String {
     let mut lines = Vec::new();
     for paragraph in plain(text).lines() {
@@ -271,19 +271,19 @@ mod tests {
 
     use super::*;
 
-    /// Tries flags.
+    /// A sample command.
     #[derive(Debug, Parser)]
     struct Sample {
         /// A boolean.
         #[arg(long, num_args = 0..=1)]
         dev: Option<bool>,
-        /// A text.
+        /// A string.
         #[arg(long)]
         bind: Option<String>,
         /// A number.
         #[arg(long)]
         dns_port: Option<i64>,
-        /// Several.
+        /// A list.
         #[arg(long)]
         tag: Vec<String>,
         files: Vec<String>,
@@ -368,7 +368,7 @@ mod tests {
         assert_eq!(sample.bind.as_deref(), Some("b"));
         assert_eq!(sample.dns_port, Some(2));
         assert_eq!(sample.tag, ["x", "y"]);
-        // What does not count must still be well formed.
+        // An overridden value must still be valid.
         let complaint = read("-dns-port=x -dns-port=1").unwrap_err();
         assert!(complaint.contains("flag -dns-port"), "{complaint}");
     }

@@ -1,4 +1,4 @@
-//! `herald force-leave`: declares that a failed member has left.
+//! `herald force-leave`: marks a failed member as left.
 
 use anyhow::{Context, anyhow};
 use serde_json::Value;
@@ -8,19 +8,19 @@ use herald_client::http::encode;
 use super::connection::{Connection, with_query};
 use super::{Exit, block_on, flags};
 
-/// Declares that a failed member of the cluster has left, so that nobody waits for it any more. One
-/// that is alive comes back by itself.
+/// Marks a failed cluster member as left, so that the others stop waiting for it. A member that is
+/// still alive rejoins by itself.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// Also take it off the list of members.
+    /// Also remove the member from the member list.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     prune: bool,
-    /// The member is a server of the WAN pool, such as s1.dc2; for servers only.
+    /// The member is a server in the WAN pool, such as s1.dc2. Works only against a server.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
-    /// Name of the member, as `members` shows it.
+    /// Name of the member, as shown by `members`.
     node: Vec<String>,
 }
 

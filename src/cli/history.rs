@@ -1,4 +1,4 @@
-//! `herald history`: what has changed, and when.
+//! `herald history`: lists recent changes in the cluster.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -16,21 +16,22 @@ use super::table::{row, table};
 use super::text::{Format, to_the_second};
 use super::{Exit, block_on, flags, print};
 
-/// Lists the newest changes of status, registration, membership and leadership, oldest first. The servers
-/// keep 10,000. Times are in UTC. The read is always stale, so that it needs no leader.
+/// Lists recent status, registration, membership and leadership changes, oldest first. The servers
+/// retain 10,000 changes. Times are in UTC. The read is always stale, so it needs no leader.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
     #[command(flatten)]
     read: ServerRead,
-    /// Only changes of this service, and in the health of the nodes that have it now.
+    /// Only changes of this service, and health changes of the nodes that currently run it.
     #[arg(long, value_name = "name")]
     service: Option<String>,
-    /// Only changes of this node and on it.
+    /// Only changes of this node and of what is registered on it.
     #[arg(long, value_name = "name")]
     node: Option<String>,
-    /// Only `status`, `registration`, `deregistration`, `membership` or `leadership`.
+    /// Only changes of this kind: `status`, `registration`, `deregistration`, `membership` or
+    /// `leadership`.
     #[arg(long, value_name = "kind")]
     kind: Option<String>,
     /// Only changes that are at most this old, such as `1h`.
@@ -39,10 +40,10 @@ pub(super) struct Options {
     /// Only changes that are at least this old.
     #[arg(long, value_name = "duration", value_parser = age)]
     until: Option<Duration>,
-    /// Most changes, from 1 to 10000.
+    /// Maximum number of changes, from 1 to 10000.
     #[arg(long, value_name = "count", default_value = "100")]
     limit: NonZeroUsize,
-    /// `text` or `json`. JSON has the newest change first.
+    /// Output format: `text` or `json`. JSON lists the newest change first.
     #[arg(long, value_name = "format", default_value = "text")]
     format: Format,
 }
@@ -100,7 +101,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 
 impl Options {
     fn path(&self) -> String {
-        // The time 0 would select all.
+        // Clamp to 1, because a timestamp of 0 means no filter.
         let time = |age| {
             clock::since_epoch()
                 .saturating_sub(age)

@@ -1,4 +1,4 @@
-//! `herald info`: figures of an agent.
+//! `herald info`: an agent's statistics.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,8 @@ use super::connection::Connection;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
-/// Shows figures of an agent, in groups. Fails after that if the agent is a server whose Raft has stopped,
-/// which only a restart cures: the image uses this command as its health check.
+/// Shows an agent's statistics by group. Then fails if the agent is a server whose Raft has
+/// stopped, which only a restart fixes. The container image uses this command as its health check.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

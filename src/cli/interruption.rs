@@ -1,19 +1,19 @@
-//! ^C and termination, for client commands that go on until then.
+//! SIGINT and SIGTERM handling for client commands that run until interrupted.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Listens for what ends such a command.
+/// Listens for SIGINT and SIGTERM.
 pub(super) struct Interruption {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl Interruption {
-    /// Listens from now on: to be called before anything is shown that could make people or
-    /// programs send a signal.
+    /// Installs the signal handlers. Call this before printing anything that could prompt a user or
+    /// program to send a signal.
     ///
     /// # Errors
-    /// The system does not let it.
+    /// A handler cannot be installed.
     pub(super) fn listen() -> std::io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -21,7 +21,7 @@ impl Interruption {
         })
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub(super) async fn wait(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

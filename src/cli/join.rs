@@ -1,4 +1,4 @@
-//! `herald join`: makes an agent join the cluster of others.
+//! `herald join`: makes an agent join a cluster.
 
 use anyhow::anyhow;
 use serde_json::Value;
@@ -9,15 +9,15 @@ use super::connection::Connection;
 use super::text::escape_lines;
 use super::{Exit, block_on, flags, print};
 
-/// Makes an agent join the cluster of the agents at the addresses given.
+/// Makes an agent join the cluster of the agents at the given addresses.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// Join the servers of other datacenters; for servers only.
+    /// Join servers of other datacenters in the WAN pool. Works only against a server.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
-    /// Agents to join: names or addresses, each with a port or without.
+    /// Agents to join: names or addresses, each with an optional port.
     addresses: Vec<String>,
 }
 
@@ -33,7 +33,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         let path = format!("/v1/agent/join/{}{pool}", encode(address));
         match block_on(client.put(&path, &Value::Null))? {
             Ok(_) => reached += 1,
-            // The others may still be there.
+            // Continue, because the other addresses may still work.
             Err(error) => {
                 let text = format!("Error joining address '{address}': {error}");
                 eprintln!("{}", escape_lines(&text));

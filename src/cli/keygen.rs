@@ -1,4 +1,4 @@
-//! `herald keygen`: a key for the encryption of gossip.
+//! `herald keygen`: generates a gossip encryption key.
 
 use anyhow::Context;
 use data_encoding::BASE64;
@@ -7,10 +7,10 @@ use rand::rngs::SysRng;
 
 use super::{Exit, flags, print};
 
-/// Length of a key: the longest that the membership protocol takes (AES-256).
+/// Key length: the longest that the gossip protocol accepts (AES-256).
 const KEY_OCTETS: usize = 32;
 
-/// Prints a new key for the encryption of gossip: 32 random octets in base64.
+/// Generates a gossip encryption key: 32 random bytes in base64.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {}
 

@@ -1,4 +1,4 @@
-//! `herald keyring`: the keys that encrypt gossip.
+//! `herald keyring`: manages gossip encryption keys.
 
 use std::collections::BTreeMap;
 
@@ -14,35 +14,35 @@ use super::{Exit, block_on, flags, print};
 use crate::config::key_text;
 
 const PATH: &str = "/v1/operator/keyring";
-/// Most members that repeat each answer.
+/// Maximum number of members that relay each response.
 const RELAY_FACTOR_MAX: i64 = 5;
 
-/// Lists and changes the keys that encrypt gossip, on all members of the cluster at once: install a
-/// key everywhere, use it everywhere, then remove the old one. Ask a server. Give a key as `@file`:
-/// all users of a machine can read a command line.
+/// Lists and changes the gossip encryption keys on all cluster members. To rotate, install a new
+/// key, make it the primary key with -use, then remove the old one. Run this against a server. Pass
+/// keys as `@file`, because all users of a machine can read a command line.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// Add this key; it decrypts from then on.
+    /// Install this key, so that members can decrypt with it.
     #[arg(long, value_name = "key", default_value = "")]
     install: String,
     /// List the keys, and how many members have each.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     list: bool,
-    /// List the keys that encrypt, and how many members use each.
+    /// List the primary keys, and how many members use each.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     list_primary: bool,
-    /// Ask only the members of this datacenter; only for lists.
+    /// Query only the members of the local datacenter; only when listing.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     local_only: bool,
-    /// Number of other members through which each answer also travels, from 0 to 5.
+    /// Number of other members that also relay each response, from 0 to 5.
     #[arg(long, value_name = "number", default_value_t = 0)]
     relay_factor: i64,
-    /// Take this key away; it must not be the one that encrypts.
+    /// Remove this key, which must not be the primary key.
     #[arg(long, value_name = "key", default_value = "")]
     remove: String,
-    /// Encrypt with this key, which must be installed.
+    /// Make this installed key the primary key, which encrypts gossip.
     #[arg(long = "use", value_name = "key", default_value = "")]
     make_primary: String,
 }
@@ -67,11 +67,11 @@ struct Pool {
     #[serde(default)]
     messages: BTreeMap<String, String>,
     keys: BTreeMap<String, usize>,
-    /// Absent where an older agent answers.
+    /// Missing in responses from older agents.
     #[serde(default)]
     primary_keys: BTreeMap<String, usize>,
     num_nodes: usize,
-    /// Why another datacenter has not answered in full.
+    /// Why a remote datacenter's response is incomplete.
     error: Option<String>,
 }
 
@@ -102,7 +102,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 impl Options {
-    /// The one thing that is asked for.
+    /// Returns the requested action. Exactly one must be given.
     fn action(&self) -> Result<Action<'_>> {
         let key = |key: &str| !key.is_empty();
         let actions = [

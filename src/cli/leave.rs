@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::connection::Connection;
 use super::{Exit, block_on, flags, print};
 
-/// Makes an agent leave its cluster, so that nobody takes it for failed, and stop.
+/// Makes an agent leave its cluster gracefully and stop, so that it is not marked as failed.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

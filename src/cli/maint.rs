@@ -1,4 +1,4 @@
-//! `herald maint`: takes a node or a service out of service and back.
+//! `herald maint`: controls maintenance mode of a node or service.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +13,23 @@ use super::connection::Connection;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
-/// Puts an agent's node, or one of its services, into maintenance, where DNS and health queries
-/// leave it out, or ends that. Without -enable and -disable, shows what is in maintenance.
+/// Enables or disables maintenance mode for an agent's node or one of its services. DNS and health
+/// queries exclude whatever is in maintenance. Without -enable or -disable, shows what is in
+/// maintenance.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// End maintenance.
+    /// Disable maintenance mode.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     disable: bool,
-    /// Begin maintenance.
+    /// Enable maintenance mode.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     enable: bool,
     /// Why, for people to read; only with -enable.
     #[arg(long, value_name = "text")]
     reason: Option<String>,
-    /// Id of the service; default is the whole node.
+    /// ID of the service. Default: the whole node.
     #[arg(long, value_name = "id")]
     service: Option<String>,
 }

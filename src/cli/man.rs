@@ -13,10 +13,10 @@ use super::{Exit, VERSION, flags, print};
 /// enough.
 const APOSTROPHE: &str = ".ie \\n(.g .ds Aq \\(aq\n.el .ds Aq '\n";
 
-/// Writes manual pages into a directory, one for each command, as in herald-members.1.
+/// Writes one manual page per command into a directory, with names such as herald-members.1.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
-    /// Directory to write to; made if it is not there.
+    /// Directory to write to; created if it does not exist.
     #[arg(value_hint = clap::ValueHint::DirPath)]
     directory: Vec<PathBuf>,
 }
@@ -38,7 +38,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Writes the pages of a command and those below it, and returns how many.
+/// Writes the pages of a command and its subcommands, and returns how many it wrote.
 fn write(command: &clap::Command, directory: &Path) -> anyhow::Result<usize> {
     let page = Man::new(command.clone()).source(format!("herald {VERSION}"));
     let path = directory.join(page.get_filename());
@@ -49,7 +49,7 @@ fn write(command: &clap::Command, directory: &Path) -> anyhow::Result<usize> {
         .try_fold(1, |written, below| Ok(written + write(below, directory)?))
 }
 
-/// One page. The library writes flags with two dashes, where people type one.
+/// Renders one page, rewriting the library's two-dash flags to one dash.
 fn text(command: &clap::Command, page: &Man) -> anyhow::Result<String> {
     let mut text = Vec::new();
     page.render_title(&mut text)?;

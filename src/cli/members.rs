@@ -13,7 +13,7 @@ use super::table::{row, table};
 use super::text::pairs;
 use super::{Exit, block_on, flags, print};
 
-/// Lists the members of the cluster as an agent sees them.
+/// Lists the members of the cluster, as seen by an agent.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub(super) struct Options {
     /// List only members whose status matches this regular expression.
     #[arg(long, value_name = "expression", default_value = ".*")]
     status: String,
-    /// List only members for which this filter expression holds, such as `Tags.role == consul`.
+    /// List only members that match this filter expression, such as `Tags.role == consul`.
     #[arg(long, value_name = "expression")]
     filter: Option<String>,
     /// List only members of this network segment.
@@ -58,7 +58,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     if let Some(filter) = &options.filter {
         path = format!("{path}&filter={}", encode(filter));
     }
-    // An agent that is in no WAN pool has no list.
+    // An agent that is not in the WAN pool returns `null`.
     let members: Option<Vec<Member>> =
         block_on(client.get(&path))?.context("Error retrieving members")?;
     let mut members = members.unwrap_or_default();
@@ -101,7 +101,7 @@ impl Member {
         self.tags.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    /// The member's program and version, else the release that it follows.
+    /// Returns the member's implementation and version, or else its Consul release.
     fn build(&self) -> &str {
         match self.tag("impl") {
             "" => self.tag("build").split(':').next().unwrap_or_default(),
@@ -109,8 +109,8 @@ impl Member {
         }
     }
 
-    /// Calls the segment what people call it: servers are in all, others in one, by default in that
-    /// without a name.
+    /// Replaces the segment tag with its display name: `<all>` for servers, and `<default>` for the
+    /// unnamed segment.
     fn name_segment(&mut self) {
         let is_server = self.tag("role") == "consul";
         let name = match (is_server, self.tag("segment")) {
@@ -121,7 +121,7 @@ impl Member {
         self.tags.insert("segment".to_owned(), name.to_owned());
     }
 
-    /// Servers come first, then the segments, each in the order of names.
+    /// Returns the sort key: servers first, then by segment, then by name.
     fn order(&self) -> (&str, &str) {
         (self.tag("segment"), &self.name)
     }
@@ -133,7 +133,7 @@ impl Member {
             _ => "unknown",
         };
         let mut cells = row![self.name, self.address(), self.status(), kind];
-        // Other programs give their tags other meanings.
+        // Other serf programs use their tags differently.
         if kind != "unknown" {
             let (datacenter, segment) = (self.tag("dc"), self.tag("segment"));
             cells.extend(row![self.build(), self.protocol_cur, datacenter, segment]);

@@ -1,11 +1,11 @@
-//! The command line: one file for each subcommand.
+//! The command line, with one module per subcommand.
 //!
-//! `flags` takes arguments the way Go programs do; commands return an `Exit` instead of ending
-//! the process. Tables, messages and exit codes are those that scripts around the reference rely
-//! on: 0 all is well, 1 an error, 2 `members` without members, 127 no such command.
+//! `flags` parses arguments the way Go programs do. Commands return an `Exit` instead of ending the
+//! process. Tables, messages and exit codes match what scripts written for Consul rely on: 0 for
+//! success, 1 for an error, 2 if `members` finds no members, and 127 for an unknown command.
 //!
-//! The program behaves the same under any name (`consul` through a link) and always calls itself
-//! herald.
+//! The program behaves the same under any name (such as `consul`, through a link) and always calls
+//! itself herald.
 
 mod absent;
 mod agent;
@@ -57,14 +57,14 @@ use crate::config::nearest;
 /// Version of this program.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// How a command ends, where it does not simply succeed.
+/// How a command ends, other than with plain success.
 #[derive(Debug)]
 enum Exit {
-    /// Help was asked for.
+    /// The user requested this help text.
     Help(String),
-    /// It has said what there is to say.
+    /// Exit with this code. Any output has already been printed.
     Code(u8),
-    /// It failed.
+    /// The command failed with this error.
     Error(anyhow::Error),
 }
 
@@ -81,16 +81,16 @@ struct Command {
     run: fn(&[String]) -> Result<(), Exit>,
 }
 
-/// The arguments that a command takes.
+/// What follows a command's name.
 enum Definition {
-    /// Flags and arguments.
+    /// Flags and positional arguments.
     Flags(fn() -> clap::Command),
-    /// A further command.
+    /// A subcommand.
     Below(&'static [Command]),
 }
 
-/// A table of [`Command`]s, each `"name" => run(Options): "about"` or, where a further command
-/// follows, `"name" => run[COMMANDS]: "about"`.
+/// Builds a table of [`Command`]s. Each entry is `"name" => run(Options): "about"`, or
+/// `"name" => run[COMMANDS]: "about"` for a command with subcommands.
 macro_rules! commands {
     ($($name:literal => $($run:ident)::+ $(($options:ty))? $([$below:path])?: $about:literal,)*) => {
         [$(Command {
@@ -140,7 +140,7 @@ const COMMANDS: [Command; 30] = commands! {
         "Shows keys, services or events, or runs a program at each change",
 };
 
-/// Runs the command that `arguments` (without the program's name) spell and returns the exit code.
+/// Runs the command in `arguments`, which exclude the program name, and returns the exit code.
 pub fn run(arguments: &[String]) -> u8 {
     match dispatch(arguments) {
         Ok(()) => 0,
@@ -150,14 +150,14 @@ pub fn run(arguments: &[String]) -> u8 {
         }
         Err(Exit::Code(code)) => code,
         Err(Exit::Error(error)) => {
-            // The text may quote an agent.
+            // The message may quote untrusted text from an agent.
             eprintln!("{}", text::escape_lines(&explain(&error)));
             1
         }
     }
 }
 
-/// An error with its causes, without those that are part of the text already.
+/// Formats an error with its causes, skipping those that the message already contains.
 fn explain(error: &anyhow::Error) -> String {
     let plain = |text: &str| {
         let end = text.find(" (os error").unwrap_or(text.len());
@@ -200,7 +200,7 @@ fn dispatch(arguments: &[String]) -> Result<(), Exit> {
     (command.run)(rest)
 }
 
-/// Complains about a word that is no command of `program`, in one line, as about a flag.
+/// Builds the one-line error for an unknown subcommand of `program`.
 fn unknown(program: &str, commands: &[Command], word: &str) -> String {
     let names: Vec<&str> = commands.iter().map(|command| command.name).collect();
     let advice = match nearest(word, &names) {
@@ -210,7 +210,7 @@ fn unknown(program: &str, commands: &[Command], word: &str) -> String {
     format!("There is no command {word:?}{advice}")
 }
 
-/// Runs the subcommand of `name` that the first argument spells.
+/// Runs the subcommand of `name` given by the first argument.
 fn dispatch_below(
     name: &str,
     about: &str,
@@ -246,13 +246,13 @@ fn list(commands: &[Command]) -> String {
     commands.iter().map(line).collect()
 }
 
-/// Prints `text` as it is; a reader that went away is no error (`herald members | head -1`).
+/// Prints `text` verbatim. A closed pipe is not an error (`herald members | head -1`).
 fn print(text: &str) {
     let mut out = std::io::stdout().lock();
     drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
 }
 
-/// Runs a client command's future; client commands need no more than this thread.
+/// Runs a client command's future on a single-threaded runtime.
 fn block_on<T>(future: impl Future<Output = T>) -> std::io::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,4 +1,4 @@
-//! `herald monitor`: an agent's log as it is written.
+//! `herald monitor`: streams an agent's log.
 
 use std::io::Write as _;
 use std::ops::ControlFlow;
@@ -12,16 +12,16 @@ use super::interruption::Interruption;
 use super::text::Stream;
 use super::{Exit, block_on, flags};
 
-/// Shows the log of an agent as it is written, until interrupted.
+/// Streams an agent's log until interrupted.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// Show JSON.
+    /// Show the log as JSON.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     log_json: bool,
-    /// How much to show: trace, debug, info, warn or error. Default info. What the agent itself
-    /// logs is not changed.
+    /// Minimum log level: trace, debug, info, warn or error. Default info. The agent's own log
+    /// level is not changed.
     #[arg(long, value_name = "level", default_value = "info")]
     log_level: String,
 }
@@ -36,7 +36,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Prints the log until an interruption, or until standard output is closed.
+/// Prints the log until interrupted or until standard output is closed.
 async fn follow(client: &HttpClient, path: &str, json: bool) -> Result<()> {
     let mut interruption = Interruption::listen()?;
     let mut reader_gone = false;
@@ -44,7 +44,7 @@ async fn follow(client: &HttpClient, path: &str, json: bool) -> Result<()> {
     let ended = client.follow(path, |octets| {
         let mut out = std::io::stdout().lock();
         let written = if json {
-            // It escapes by rules of its own.
+            // JSON output is already escaped.
             out.write_all(octets)
         } else {
             out.write_all(log.escape_lines(octets).as_bytes())

@@ -1,4 +1,4 @@
-//! Generates the tables of `docs/cli.md` from the definitions that the commands parse with.
+//! Generates the tables of `docs/cli.md` from the commands' clap definitions.
 
 use clap::{Arg, Args};
 use itertools::Itertools as _;
@@ -11,10 +11,10 @@ use super::environment::ADDRESS_FILE;
 use super::flags::is_boolean;
 use super::{COMMANDS, Command, Definition};
 
-/// A flag or argument as people type it, and its help.
+/// A flag or argument as typed, and its help text.
 type Row = [String; 2];
 
-/// A command that no further one follows.
+/// A command without subcommands.
 struct Leaf {
     name: String,
     about: &'static str,
@@ -67,7 +67,7 @@ fn leaves(above: &str, commands: &[Command]) -> Vec<Leaf> {
     below.collect()
 }
 
-/// Lists a group of flags that the page tells once.
+/// Lists a group of shared flags that the page documents only once.
 fn common<T: Args>(name: &'static str) -> (&'static str, Vec<Row>) {
     (name, rows(&T::augment_args(clap::Command::new(name))))
 }
@@ -116,12 +116,12 @@ fn help(argument: &Arg) -> String {
     help.map(ToString::to_string).unwrap_or_default()
 }
 
-/// Puts back the full stop that clap takes away.
+/// Restores the full stop that clap strips.
 fn sentence(text: &str) -> String {
     format!("{}.", text.trim_end_matches('.'))
 }
 
-/// Lists the variables that the help of a flag names.
+/// Lists the environment variables that flag help texts mention.
 fn variables(leaves: &[Leaf]) -> String {
     let variable = Regex::new(r"`HERALD_\w+`").unwrap();
     let arguments = leaves.iter().flat_map(|it| it.definition.get_arguments());

@@ -1,4 +1,4 @@
-//! `herald reload`: makes an agent read its configuration again.
+//! `herald reload`: reloads an agent's configuration.
 
 use anyhow::Context;
 use serde_json::Value;
@@ -6,7 +6,8 @@ use serde_json::Value;
 use super::connection::Connection;
 use super::{Exit, block_on, flags, print};
 
-/// Makes an agent read its configuration again: services, checks, metadata, DNS, limits, log level.
+/// Reloads an agent's configuration: services, checks, metadata, DNS settings, limits and log
+/// level.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! `herald rtt`: how long a packet and its answer take between two nodes.
+//! `herald rtt`: estimates the round-trip time between two nodes.
 
 use anyhow::{Context, Result, anyhow, bail};
 use serde::Deserialize;
@@ -10,16 +10,16 @@ use super::connection::Connection;
 use super::text::escape;
 use super::{Exit, block_on, flags, print};
 
-/// Estimates the round-trip time between two nodes from their network coordinates, without asking
-/// either. The second node is the agent's own unless it is given.
+/// Estimates the round-trip time between two nodes from their network coordinates, without
+/// contacting either. The second node defaults to the agent's own.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// Take the coordinates of servers between datacenters; nodes are named as in n1.dc1 then.
+    /// Use the WAN coordinates of servers, which are named like n1.dc1.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     wan: bool,
-    /// Names of one or two nodes, as `members` shows them.
+    /// Names of one or two nodes, as shown by `members`.
     nodes: Vec<String>,
 }
 
@@ -101,7 +101,7 @@ fn own_name(client: &HttpClient, wan: bool) -> Result<String> {
     Ok(if wan { format!("{node}.{dc}") } else { node })
 }
 
-/// The coordinates of servers under their names in the WAN pool.
+/// Returns the servers' coordinates under their WAN pool names.
 fn between_datacenters(client: &HttpClient) -> Result<Vec<Entry>> {
     let areas: Vec<Area> = block_on(client.get("/v1/coordinate/datacenters"))??;
     let areas = areas.into_iter().filter(|area| area.scope == "wan");

@@ -1,4 +1,4 @@
-//! `herald status`: the first page of the console, for a terminal and for scripts.
+//! `herald status`: the console's overview page, for terminals and scripts.
 
 use std::time::Duration;
 
@@ -16,22 +16,22 @@ use super::table::{row, table};
 use super::text::{Format, escape, since, to_the_second};
 use super::{Exit, block_on, flags, print};
 
-/// Longest wait of `-watch` for a change. A change of the voters ends no blocking query.
+/// Blocking query wait time for `-watch`. It is short because voter changes do not wake the query.
 const WAIT: &str = "3s";
-/// Shortest time between two reads of `-watch`.
+/// Minimum interval between reads with `-watch`.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Says what is down, why and since when, and whether the servers have a quorum. The exit code is 0 if
-/// all is well, 2 if something is degraded, 3 if a service is down, there is no leader or Raft has stopped on
-/// a server, and 1 if the agent or its servers cannot be asked.
+/// Shows what is down, why and since when, and whether the servers have a quorum. The exit code is
+/// 0 if everything is healthy, 2 if something is degraded, 3 if a service is down, there is no
+/// leader or Raft has stopped on a server, and 1 if the agent or its servers cannot be queried.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// `text` or `json`.
+    /// Output format: `text` or `json`.
     #[arg(long, value_name = "format", default_value = "text")]
     format: Format,
-    /// Prints the status again at each change, until interrupted.
+    /// Print the status again on every change, until interrupted.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     watch: bool,
 }
@@ -113,7 +113,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     }
 }
 
-/// Reads the overview with its index. The read is stale, so that it needs no leader.
+/// Fetches the overview and its index. The read is stale, so it needs no leader.
 async fn read(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestError> {
     let path = format!("/v1/internal/ui/overview?stale&wait={WAIT}&index={index}");
     let (headers, answer) = client.read(Method::GET, &path, "").await?;
@@ -125,7 +125,7 @@ async fn read(client: &HttpClient, index: u64) -> Result<(u64, Value), RequestEr
 async fn watch(client: &HttpClient, format: Format) -> Result<()> {
     let mut interruption = Interruption::listen()?;
     let follow = async {
-        // The first read is not repeated: its failure is most likely a mistake in the command.
+        // The first read is not retried: its failure most likely means the command is wrong.
         let mut answer = Ok(read(client, 0).await.context("Error reading the status")?);
         let mut last = String::new();
         loop {
@@ -134,7 +134,7 @@ async fn watch(client: &HttpClient, format: Format) -> Result<()> {
                 Err(error) => (0, describe_error(&error, format)),
             };
             if text != last {
-                // JSON has no separator: programs read one value after the other.
+                // JSON needs no separator, since programs read one value after another.
                 if format == Format::Text {
                     print(&format!("--- {}\n", to_the_second(&now())));
                 }
@@ -165,7 +165,7 @@ fn describe_error(error: &RequestError, format: Format) -> String {
 fn describe(answer: &Value, format: Format) -> Result<(Overview, String)> {
     let overview = Overview::deserialize(answer).context("Error reading the status")?;
     let text = match format {
-        // Before the bootstrap there is nothing to count.
+        // Before bootstrap there is nothing to count.
         Format::Text if overview.servers.is_empty() => {
             escape(&overview.headline).to_string() + "\n"
         }
@@ -190,7 +190,7 @@ impl Overview {
             ..
         } = self.services;
         let (instances, nodes) = (&self.instances, &self.nodes);
-        // Without a leader, the health in the catalog stands still. Nodes are known by gossip.
+        // Without a leader, health in the catalog is frozen. Node liveness still comes from gossip.
         let (instances, age) = if self.leader.is_empty() {
             let down = instances.all.saturating_sub(instances.up);
             let age = ", when there last was a leader";
@@ -291,7 +291,7 @@ impl Overview {
     }
 }
 
-/// Lays out a table behind an empty line, and says how many of `all` rows it lacks.
+/// Renders a table after a blank line, noting how many of `all` rows are omitted.
 fn section(head: Vec<String>, rows: impl Iterator<Item = Vec<String>>, all: usize) -> String {
     let rows = std::iter::once(head).chain(rows).collect_vec();
     match all.saturating_sub(rows.len() - 1) {

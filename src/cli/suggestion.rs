@@ -1,6 +1,7 @@
-//! Guesses the DNS name that was meant, for `herald explain`.
+//! Suggests the intended DNS name, for `herald explain`.
 //!
-//! The names come from the catalog API, because the DNS of a client agent knows only those that it was asked for.
+//! Names come from the catalog API, because a client agent's DNS knows only the names it has been
+//! queried for.
 
 use serde_json::{Map, Value};
 
@@ -9,7 +10,8 @@ use herald_client::http::{HttpClient, RequestError};
 
 use crate::config::nearest;
 
-/// Adds a note with a similar name if the explained one denotes nothing. Does nothing if a request fails.
+/// Adds a note with a similar name if the explained name does not exist. Does nothing if a request
+/// fails.
 pub(super) async fn add(explanation: &mut Explanation, client: &HttpClient) {
     let is_known = explanation.service.is_some() || explanation.node.is_some();
     if is_known || !explanation.records.answer.is_empty() {
@@ -21,9 +23,9 @@ pub(super) async fn add(explanation: &mut Explanation, client: &HttpClient) {
     }
 }
 
-/// The parts of the names that exist in the agent's datacenter.
+/// The name components that exist in the agent's datacenter.
 struct KnownNames {
-    /// In lower case, without a final dot.
+    /// In lower case, without a trailing dot.
     domain: String,
     datacenter: String,
     services: Vec<String>,
@@ -50,7 +52,7 @@ impl KnownNames {
         })
     }
 
-    /// Returns advice about `name`, which is in lower case and has no final dot.
+    /// Returns a hint about `name`, which must be in lower case without a trailing dot.
     fn advise(&self, name: &str) -> Option<String> {
         let domain = &self.domain;
         let relative = self.strip_domain(name)?;
@@ -63,7 +65,7 @@ impl KnownNames {
         }
     }
 
-    /// Removes the domain, which may be misspelt or missing. `None` for the domain itself.
+    /// Strips the domain, which may be misspelt or missing. Returns `None` for the domain itself.
     fn strip_domain<'a>(&self, name: &'a str) -> Option<&'a str> {
         if name == self.domain {
             return None;
@@ -85,7 +87,7 @@ impl KnownNames {
         };
         let corrected = match labels {
             [] => return None,
-            // No keyword. An exact node wins over a service that is only similar.
+            // There is no keyword. An exact node match wins over a merely similar service.
             [word] => match closest(word, &self.services) {
                 Some(service) if service == *word || !self.nodes.iter().any(|it| it == word) => {
                     format!("{service}.service")

@@ -1,18 +1,18 @@
-//! Tables: columns padded with two spaces between them, nothing after the last.
+//! Text tables, with two spaces between columns and no trailing whitespace.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use super::text::escape;
 
-/// A row of cells that can be displayed.
+/// Builds a row from cells that implement `Display`.
 macro_rules! row {
     ($($cell:expr),* $(,)?) => { vec![$($cell.to_string()),*] };
 }
 pub(super) use row;
 
-/// Lays out rows; each line ends with a line feed. What cells hold is escaped, so that a row is a
-/// line and a cell stays in its column.
+/// Renders rows, each ending in a newline. Cells are escaped, so that they cannot break lines or
+/// shift columns.
 pub(super) fn table<R: AsRef<[String]>>(rows: &[R]) -> String {
     let rows: Vec<Vec<Cow<'_, str>>> = rows
         .iter()

@@ -1,5 +1,6 @@
-//! Text of others on a terminal: names, tags, outputs and log lines may hold characters that move
-//! the cursor, set a title or ring. They are shown in the spelling of Rust and never carried out.
+//! Escapes untrusted text for the terminal. Names, tags, check output and log lines may contain
+//! characters that move the cursor, set the title or ring the bell. They are printed as Rust
+//! escapes, so that the terminal never interprets them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -8,14 +9,14 @@ use itertools::Itertools;
 
 use herald_base::log::is_effective;
 
-/// The forms in which a command prints.
+/// A command's output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Format {
     Text,
     Json,
 }
 
-/// Leaves the fraction of a second out of a time in the form of RFC 3339, in UTC.
+/// Drops the fractional seconds from an RFC 3339 time in UTC.
 pub(super) fn to_the_second(time: &str) -> String {
     match time.split_once('.') {
         Some((whole, _)) => format!("{whole}Z"),
@@ -23,28 +24,28 @@ pub(super) fn to_the_second(time: &str) -> String {
     }
 }
 
-/// Shows the time at which something began.
+/// Formats a start time, or `unknown` if there is none.
 pub(super) fn since(time: Option<&str>) -> String {
     time.map_or_else(|| "unknown".to_owned(), to_the_second)
 }
 
-/// `text` on one line: every control character in the form `\n` or `\u{1b}`, and so are the
-/// characters that break lines or turn the direction of writing.
+/// Escapes `text` to a single line. Control characters, line separators and bidirectional controls
+/// become `\n` or `\u{1b}` escapes.
 pub(super) fn escape(text: &str) -> Cow<'_, str> {
     escape_but(text, &[])
 }
 
-/// Escapes a line that is laid out with tabs, which stay.
+/// Escapes a line, but preserves its tabs.
 pub(super) fn escape_but_tabs(text: &str) -> Cow<'_, str> {
     escape_but(text, &['\t'])
 }
 
-/// Escapes a text of several lines, whose line feeds and tabs stay.
+/// Escapes multi-line text, but preserves newlines and tabs.
 pub(super) fn escape_lines(text: &str) -> Cow<'_, str> {
     escape_but(text, &['\n', '\t'])
 }
 
-/// The entries of `map` as `key=value`, with `separator` between them.
+/// Formats the entries of `map` as `key=value`, joined by `separator`.
 pub(super) fn pairs(map: &BTreeMap<String, String>, separator: &str) -> String {
     let mut pairs = map.iter().map(|(key, value)| format!("{key}={value}"));
     pairs.join(separator)
@@ -66,18 +67,18 @@ fn escape_but<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
     Cow::Owned(spelled)
 }
 
-/// Most octets of one character in UTF-8.
+/// Maximum length of a UTF-8 character, in bytes.
 const CHARACTER_OCTETS_MAX: usize = 4;
 
-/// Escapes a text that comes in parts, which may end within a character.
+/// Escapes text that arrives in chunks, which may end in the middle of a character.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
-    /// The beginning of a character: fewer than [`CHARACTER_OCTETS_MAX`] octets.
+    /// An incomplete trailing character: fewer than [`CHARACTER_OCTETS_MAX`] bytes.
     begun: Vec<u8>,
 }
 
 impl Stream {
-    /// Escapes the complete characters; octets that are no UTF-8 become the replacement character.
+    /// Escapes the complete characters so far. Invalid UTF-8 becomes the replacement character.
     pub(super) fn escape_lines(&mut self, octets: &[u8]) -> String {
         let mut whole = std::mem::take(&mut self.begun);
         whole.extend_from_slice(octets);
@@ -88,6 +89,7 @@ impl Stream {
             let invalid = chunk.invalid();
             let unfinished = std::str::from_utf8(invalid)
                 .is_err_and(|error| error.error_len().is_none() && !invalid.is_empty());
+            // Only an incomplete sequence at the very end can be completed by the next chunk.
             if unfinished && chunks.peek().is_none() && invalid.len() < CHARACTER_OCTETS_MAX {
                 self.begun = invalid.to_vec();
             } else if !invalid.is_empty() {

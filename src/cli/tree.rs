@@ -1,19 +1,19 @@
-//! The whole command line as one definition, made of those that each command parses with; what
-//! completions and manual pages are generated from.
+//! The whole command line as one clap definition, assembled from the commands' own. Completions and
+//! manual pages are generated from it.
 
 use clap::{Arg, ArgAction};
 
 use super::flags::{is_boolean, plain};
 use super::{COMMANDS, Command, Definition, VERSION};
 
-/// `herald` with all its commands.
+/// Returns the definition of `herald` with all its commands.
 pub(super) fn tree() -> clap::Command {
     branch("herald", "DNS-first service discovery", &COMMANDS)
         .version(VERSION)
         .disable_version_flag(true)
 }
 
-/// A command that a further one must follow.
+/// Builds a command that requires a subcommand.
 fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap::Command {
     let below = commands.iter().map(|command| match command.definition {
         Definition::Flags(definition) => leaf(command.name, command.about, &definition()),
@@ -28,7 +28,7 @@ fn branch(name: &'static str, about: &'static str, commands: &[Command]) -> clap
         .subcommands(below)
 }
 
-/// A command with its flags as people type them: in order, and booleans alone.
+/// Builds a command with its flags as users type them: sorted, and booleans without a value.
 fn leaf(name: &'static str, about: &'static str, command: &clap::Command) -> clap::Command {
     let named = clap::Command::new(name)
         .about(about)

@@ -1,4 +1,4 @@
-//! `herald validate`: checks configuration files without starting anything.
+//! `herald validate`: validates configuration files without starting anything.
 
 use anyhow::Context;
 

@@ -1,4 +1,5 @@
-//! `herald watch`: shows keys, a view of the catalog or events once, or runs a program at each change.
+//! `herald watch`: prints KV entries, catalog data or events once, or runs a program on every
+//! change.
 
 use std::time::Duration;
 
@@ -21,44 +22,44 @@ const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     may_suspend: true,
 };
 
-/// Shows keys, services, nodes, checks or events as JSON; or, if a program is given, runs it now and at
-/// each change with the JSON on its standard input and the index in `CONSUL_INDEX`. The program gets
-/// each event once. If this command is interrupted, the program's process group gets SIGTERM, and SIGKILL
-/// five seconds later.
+/// Prints keys, services, nodes, checks or events as JSON. If a program is given, runs it
+/// immediately and on every change, with the JSON on its standard input and the index in
+/// `CONSUL_INDEX`. The program receives each event once. If this command is interrupted, the
+/// program's process group gets SIGTERM, and SIGKILL five seconds later.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
     #[command(flatten)]
     read: ServerRead,
-    /// Key to watch; needed for the type key.
+    /// Key to watch; required for type key.
     #[arg(long, value_name = "key")]
     key: Option<String>,
-    /// Of events, only those with this name.
+    /// Only events with this name; for type event.
     #[arg(long, value_name = "name")]
     name: Option<String>,
-    /// Of a service, only instances with all checks passing: true or false.
+    /// Only instances whose checks are all passing: true or false; for type service.
     #[arg(long, value_name = "boolean")]
     passingonly: Option<String>,
-    /// Start of the keys to watch, or / for all; needed for the type keyprefix.
+    /// Key prefix to watch, or / for all keys; required for type keyprefix.
     #[arg(long, value_name = "prefix")]
     prefix: Option<String>,
-    /// Service to watch; needed for the type service, possible for checks.
+    /// Service to watch; required for type service, optional for type checks.
     #[arg(long, value_name = "name")]
     service: Option<String>,
-    /// Run the program through a shell; -shell=false runs it itself.
+    /// Run the program through a shell; -shell=false runs it directly.
     #[arg(long, num_args = 0..=1, default_value_t = true)]
     shell: bool,
-    /// Of checks, only those in this state: passing, warning, critical or any.
+    /// Only checks in this state: passing, warning, critical or any; for type checks.
     #[arg(long, value_name = "state")]
     state: Option<String>,
-    /// Of a service, only instances with this tag; may be repeated.
+    /// Only instances with this tag; may be repeated; for type service.
     #[arg(long, value_name = "tag")]
     tag: Vec<String>,
     /// What to watch: key, keyprefix, services, service, nodes, checks or event.
     #[arg(long = "type", value_name = "type")]
     kind: Option<String>,
-    /// Program to run at each change, with its arguments.
+    /// Program to run on every change, with its arguments.
     #[arg(trailing_var_arg = true, value_hint = clap::ValueHint::CommandWithArguments)]
     program: Vec<String>,
 }
@@ -102,10 +103,11 @@ impl Options {
     }
 }
 
-/// Runs `program` with the view now and at each change, until it fails or the watch is interrupted.
+/// Runs `program` with the current view and on every change, until it fails or the watch is
+/// interrupted.
 async fn follow(mut view: View, program: &Program) -> Result<()> {
     let mut signals = Signals::listen()?;
-    // The first read is not repeated: its failure is most likely a mistake in the command.
+    // The first read is not retried: its failure most likely means the command is wrong.
     let mut change = tokio::select! {
         first = view.read() => first.context("Error querying agent")?,
         () = signals.interrupted() => None,
@@ -135,8 +137,8 @@ struct Program {
 }
 
 impl Program {
-    /// Runs it to its end with `change` on its standard input. `false` if the watch was
-    /// interrupted meanwhile, which terminates the program.
+    /// Runs the program to completion with `change` on its standard input. Returns `false` if the
+    /// watch was interrupted, which terminates the program.
     async fn run(&self, change: &Change, signals: &mut Signals) -> Result<bool> {
         let (line, index) = (self.words.join(" "), change.index.to_string());
         let args = if self.shell {
@@ -151,7 +153,8 @@ impl Program {
             .take_stdin()
             .context("the handler has no standard input")?;
         let mut stdin = ChildStdin::from_std(stdin)?;
-        // A program that does not read its input is not at fault, and a daemon of it may keep the pipe open.
+        // Ignore write errors: the program need not read its input, and a daemon it spawned may
+        // hold the pipe open.
         let feed = async move {
             drop(stdin.write_all(change.content.as_bytes()).await);
             drop(stdin);

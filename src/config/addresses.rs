@@ -1,4 +1,4 @@
-//! Reads ports, addresses and agents to join. Addresses may be templates.
+//! Parses ports, addresses and join targets. Addresses may be templates.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -14,14 +14,14 @@ pub(super) fn ip(field: &mut Field<'_>) -> Option<IpAddr> {
     field.filled()?.parse("an IP address as a string", read_ip)
 }
 
-/// Declares the key of a port that -1 turns off.
+/// Declares a port setting, where -1 means disabled.
 pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
     key_with(name, |it| {
         Some(it.integer::<i32>(-1..=65_535)?.try_into().ok())
     })
 }
 
-/// Reads IP addresses with blanks between them; an empty list counts as missing.
+/// Reads space-separated IP addresses. An empty list counts as unset.
 pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
     let wanted = "IP addresses as a string, with blanks between them";
     let list = field.parse(wanted, |text| match text.strip_prefix("unix://") {
@@ -31,7 +31,7 @@ pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
     list.filter(|list: &Vec<_>| !list.is_empty())
 }
 
-/// Reads a list of agents to join.
+/// Reads a list of join targets.
 pub(super) fn targets(field: &mut Field<'_>) -> Option<Vec<Target>> {
     let wanted = "a name or address with an optional port as a string";
     let lists = field.list(|it| it.parse(wanted, read_targets))?;
@@ -67,8 +67,8 @@ fn read_ip(text: &str) -> Result<IpAddr, String> {
 
 const NO_ADDRESS: &str = "no address of this machine fits";
 
-/// `text` with the addresses that its templates choose on this machine. A template may choose none,
-/// as long as some address remains.
+/// Expands the address templates in `text` for this machine. A template may yield nothing, as long
+/// as at least one address remains.
 pub(super) fn expand(text: &str) -> Result<Cow<'_, str>, String> {
     match expand_or_empty(text)? {
         Cow::Owned(chosen) if chosen.is_empty() => {
@@ -86,7 +86,7 @@ fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, String> {
     Ok(Cow::Borrowed(text))
 }
 
-/// Longest name of a host, in octets (RFC 1035 §2.3.4).
+/// Maximum length of a host name, in bytes (RFC 1035 §2.3.4).
 const HOST_OCTETS_MAX: usize = 253;
 
 fn validate_target(target: &str) -> Result<(), String> {

@@ -1,15 +1,15 @@
-//! Chooses the address under which other machines reach this one.
+//! Chooses the advertise address, at which other machines reach this one.
 
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::error::ConfigError;
 use super::interfaces;
 
-/// The address to advertise: `advertise` if given, else `bind` if it is one address, else the
-/// machine's only private IPv4 address (RFC 1918, RFC 6598), as Consul chooses it.
+/// Returns the address to advertise, chosen as in Consul: `advertise` if set, else `bind` if it is
+/// a specific address, else the machine's only private IPv4 address (RFC 1918, RFC 6598).
 ///
 /// # Errors
-/// There is none or more than one; the message lists them.
+/// Fails if there is no private address or more than one. The message lists the candidates.
 pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, ConfigError> {
     match advertise {
         Some(address) if address.is_unspecified() => Err(ConfigError::Advertise {
@@ -24,10 +24,11 @@ pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, 
 /// An IPv4 address and the name of its interface.
 type Candidate = (Ipv4Addr, String);
 
-/// The address to advertise to other datacenters: `advertise` if given, else the one for this.
+/// Returns the address to advertise to remote datacenters: `advertise` if set, else the LAN
+/// address.
 ///
 /// # Errors
-/// It reaches nothing.
+/// Fails if `advertise` is the unspecified address.
 pub(super) fn choose_wan(advertise: Option<IpAddr>, lan: IpAddr) -> Result<IpAddr, ConfigError> {
     match advertise {
         Some(address) if address.is_unspecified() => Err(ConfigError::Advertise {
@@ -44,6 +45,7 @@ fn only_private(candidates: &[Candidate]) -> Result<IpAddr, ConfigError> {
         .filter(|(address, _)| address.is_private() || is_shared(*address))
         .collect();
     private.sort();
+    // One address on several interfaces is still a single candidate.
     private.dedup_by_key(|(address, _)| *address);
     let advice = "Please configure one with 'bind' and/or 'advertise'";
     let reason = match private.as_slice() {
@@ -69,13 +71,13 @@ fn list<'a>(candidates: impl Iterator<Item = &'a Candidate>) -> String {
     texts.join(", ")
 }
 
-/// Whether the address is shared address space (RFC 6598), which counts as private.
+/// Returns whether `address` is in the shared address space (RFC 6598), which counts as private.
 fn is_shared(address: Ipv4Addr) -> bool {
     let [first, second, ..] = address.octets();
     first == 100 && (64..128).contains(&second)
 }
 
-/// IPv4 addresses of this machine that are not for itself alone.
+/// Returns this machine's non-loopback IPv4 addresses.
 fn candidates() -> Vec<Candidate> {
     let found = interfaces::all().into_iter();
     found

@@ -1,4 +1,4 @@
-//! Hands the keys of a merged tree to the parts, and validates what takes more than one key.
+//! Distributes the merged settings to the components, and validates constraints between settings.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ use super::warnings::warnings;
 use super::written::KeyValues;
 use super::{Config, Flags, later, recursors};
 
-/// The validated values of all keys, in the order in which defaults depend on them.
+/// The validated values of all settings, in the order in which their defaults depend on each other.
 pub(super) struct Values {
     host: Setter<Host>,
     identity: Setter<Identity>,
@@ -21,11 +21,11 @@ pub(super) struct Values {
     reloaded: Vec<&'static str>,
 }
 
-/// Reads all keys of `tree`, or gives every mistake in it.
+/// Reads all settings in `tree`, or returns every error in it.
 pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
     let read = document::read(tree.clone(), Dialect::File, |fields| {
         later::take(fields);
-        // `load` gives these keys their older names before it lays files over each other.
+        // `load` renames these settings to their legacy names before merging files.
         fields.section("ui_config").get::<bool>("enabled");
         fields.section("ui_config").get::<String>("content_path");
         let mut source = Source {
@@ -43,7 +43,7 @@ pub(super) fn read(tree: &Node) -> Result<Values, Vec<Problem>> {
     read.map(|(values, _)| values)
 }
 
-/// Makes the configuration of `tree`, about whose files there were the warnings `found`.
+/// Builds the configuration from `tree`. `load_warnings` are the warnings from loading its files.
 pub(super) fn assemble(
     tree: &Node,
     found: &[Problem],
@@ -80,10 +80,10 @@ pub(super) fn assemble(
     Ok(config)
 }
 
-/// Reads the files of TLS, if there are any.
+/// Loads the TLS files, if any are configured.
 fn certificates(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError> {
     let (mut settings, identity) = (config.tls.clone(), &config.identity);
-    // A client agent takes no connections in.
+    // A client agent accepts no incoming RPC connections.
     settings.verify_incoming &= identity.server;
     if settings == TlsConfig::default() {
         return Ok(None);
@@ -98,7 +98,7 @@ fn certificates(config: &Config, tree: &Node) -> Result<Option<Tls>, ConfigError
     }
 }
 
-/// Refuses a recursor that is this agent: each outside name would wait for its own answer.
+/// Rejects a recursor that is this agent itself, because every external query would loop.
 fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
     let listeners = config.dns_addresses();
     let is_own = |recursor: &&SocketAddr| {
@@ -117,9 +117,9 @@ fn validate_recursors(config: &Config, tree: &Node) -> Result<(), ConfigError> {
     }
 }
 
-/// Refuses domains that hide something else: reverse names, or each other.
+/// Rejects domains that would shadow reverse lookups or each other.
 fn validate_domains(answers: &dns::Options) -> Result<(), ConfigError> {
-    // The default is the only one with a final dot.
+    // Only the default has a trailing dot.
     let domain = answers.domain.trim_end_matches('.');
     let alternative = answers.alt_domain.as_deref();
     let given = [("domain", Some(domain)), ("alt_domain", alternative)];

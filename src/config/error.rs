@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, and where.
+//! Configuration errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,41 +7,41 @@ use itertools::Itertools as _;
 
 use herald_base::document::Problem;
 
-/// The configuration is refused. Nothing was started or changed.
+/// The configuration was rejected. Nothing was started or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// A file or directory cannot be read.
     #[error("config: cannot read {}: {}", .path.display(), without_number(.source))]
     Read {
-        /// Path as it was given.
+        /// The path as given.
         path: PathBuf,
-        /// What the system says.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
-    /// A file is larger than any configuration.
+    /// A file exceeds the size limit.
     #[error("config: {} has {octets} octets, at most {max} are read", .path.display())]
     Size {
-        /// Path as it was given.
+        /// The path as given.
         path: PathBuf,
-        /// Its size, in octets.
+        /// The file's size, in bytes.
         octets: u64,
-        /// Largest size that is read, in octets.
+        /// The size limit, in bytes.
         max: u64,
     },
-    /// Neither `.json` nor `.hcl`: the language is not known.
+    /// A file's format is unknown, because its name ends in neither `.json` nor `.hcl`.
     #[error("config: {}: the file name must end in .json or .hcl, or -config-format must be given", .path.display())]
     Extension {
-        /// Path as it was given.
+        /// The path as given.
         path: PathBuf,
     },
-    /// Values are missing, of the wrong type, out of range, or not known.
+    /// Settings are missing, unknown, of the wrong type or out of range.
     #[error("{}", .0.iter().join("\n"))]
     Values(Vec<Problem>),
-    /// Settings of DNS do not go together.
+    /// The DNS settings conflict.
     #[error("config: {0}")]
     Answers(#[from] herald_dns::SettingsError),
-    /// Services or checks of files cannot be registered.
+    /// Services or checks defined in files cannot be registered.
     #[error(transparent)]
     Definitions(#[from] herald_local::FilesError),
     /// The static zones cannot be served.
@@ -53,19 +53,19 @@ pub enum ConfigError {
     /// `data_dir` is missing outside development mode.
     #[error("data_dir cannot be empty")]
     NoDataDir,
-    /// The file that keeps the node's id holds something else.
+    /// The node ID file has invalid content.
     #[error("{}: {source}", .path.display())]
     NodeId {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         #[source]
         source: herald_types::NodeIdError,
     },
-    /// The address for other agents cannot be chosen.
+    /// The advertise address cannot be determined.
     #[error("{reason}")]
     Advertise {
-        /// Candidates, and which flag picks one.
+        /// The candidate addresses, and which flag selects one.
         reason: String,
     },
 }
@@ -76,7 +76,7 @@ impl From<Problem> for ConfigError {
     }
 }
 
-/// The text of a system error without its number, as people read it.
+/// Formats an I/O error in lower case, without its `(os error N)` suffix.
 pub(super) fn without_number(error: &io::Error) -> String {
     let text = error.to_string();
     let end = text.find(" (os error").unwrap_or(text.len());

@@ -1,4 +1,4 @@
-//! The identity of an agent, and the addresses and ports from which those of its parts follow.
+//! An agent's identity, and the addresses and ports from which its components derive theirs.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -17,46 +17,45 @@ use super::error::ConfigError;
 use super::{advertise, node_id};
 
 keys! {
-    /// The keys that set no field of a part directly. A port of -1 is off; 0 lets the system choose.
+    /// Settings that do not map directly to a component's field. A port of -1 means disabled, and 0
+    /// lets the system choose.
     pub(super) struct Host {
-        /// Name of this node. Default: the host's name.
+        /// Name of this node. Default: the host name.
         node: Option<NodeName> => key("node_name"),
-        /// Id of this node. Default: the one in the file `node-id` of `data_dir`, else a new one.
+        /// ID of this node. Default: the ID in the `node-id` file in `data_dir`, or a new one.
         node_id: Option<NodeId> => key("node_id"),
-        /// Directory for what must survive a restart. The agent needs it, except with `-dev`.
+        /// Directory for state that must survive a restart. Required, except with `-dev`.
         data_dir: Option<PathBuf> => key("data_dir"),
-        /// Name of the primary datacenter. It has no effect: herald copies nothing between datacenters.
+        /// Name of the primary datacenter. Has no effect, because herald replicates nothing between
+        /// datacenters.
         primary_datacenter: Option<Datacenter> => key("primary_datacenter"),
-        /// Keeps the keys of gossip in memory only, not in files of `data_dir`.
+        /// Keeps gossip encryption keys in memory only, instead of saving them in `data_dir`.
         disable_keyring_file: bool => key("disable_keyring_file"),
-        /// Address on which the agent listens for other agents, or a template.
+        /// Address or address template on which the agent listens for other agents.
         bind: IpAddr = Ipv4Addr::UNSPECIFIED.into() => key_with("bind_addr", ip),
-        /// Address on which gossip within the datacenter listens, or a template. Default:
-        /// `bind_addr`.
+        /// Address or address template on which LAN gossip listens. Default: `bind_addr`.
         lan_bind: Option<IpAddr> => key_with("serf_lan", |it| Some(ip(it))),
-        /// Address on which gossip between datacenters listens, or a template. Default:
-        /// `bind_addr`.
+        /// Address or address template on which WAN gossip listens. Default: `bind_addr`.
         wan_bind: Option<IpAddr> => key_with("serf_wan", |it| Some(ip(it))),
-        /// Address at which other agents reach this one, or a template. Default: `bind_addr`; if
-        /// that means all addresses, the machine's
-        /// only private IPv4 address.
+        /// Address or address template at which other agents reach this one. Default: `bind_addr`;
+        /// if that is a wildcard address, the machine's only private IPv4 address.
         advertise: Option<IpAddr> => key_with("advertise_addr", |it| Some(ip(it))),
-        /// Address at which other datacenters reach this agent, or a template. Default:
+        /// Address or address template at which other datacenters reach this agent. Default:
         /// `advertise_addr`.
         advertise_wan: Option<IpAddr> => key_with("advertise_addr_wan", |it| Some(ip(it))),
-        /// Addresses on which DNS listens, or templates. Default: `client_addr`.
+        /// Addresses or address templates on which DNS listens. Default: `client_addr`.
         dns_addresses: Option<Vec<IpAddr>> => key_with("addresses.dns", |it| Some(ip_list(it))),
-        /// Addresses on which HTTP listens, or templates. Default: `client_addr`.
+        /// Addresses or address templates on which HTTP listens. Default: `client_addr`.
         http_addresses: Option<Vec<IpAddr>> => key_with("addresses.http", |it| Some(ip_list(it))),
-        /// Port on which a server takes calls of agents and of other servers.
+        /// Port on which a server accepts RPCs from agents and other servers.
         server_port: Option<u16> = Some(8300) => port("ports.server"),
-        /// Port for gossip within the datacenter. It cannot be off.
+        /// Port for LAN gossip. It cannot be disabled.
         lan_port: u16 = 8301 => key("ports.serf_lan"),
-        /// Port for gossip between datacenters; -1 turns that off.
+        /// Port for WAN gossip; -1 disables it.
         wan_port: Option<u16> = Some(8302) => port("ports.serf_wan"),
-        /// Port for HTTP; -1 turns HTTP off, and 0 lets the system choose.
+        /// Port for HTTP; -1 disables HTTP, and 0 lets the system choose.
         http_port: Option<u16> = Some(8500) => port("ports.http"),
-        /// Port for DNS; -1 turns DNS off, and 0 lets the system choose.
+        /// Port for DNS; -1 disables DNS, and 0 lets the system choose.
         dns_port: Option<u16> = Some(8600) => port("ports.dns"),
     }
 }
@@ -65,10 +64,10 @@ keys! {
     /// The identity of an agent. A reload changes only its metadata.
     #[derive(Clone, Debug)]
     pub struct Identity {
-        /// Name of its node (`node_name`). Default: the host's name.
+        /// The node name (`node_name`). Default: the host name.
         node: NodeName = node => derived().shown_as("NodeName", text),
-        /// Id of its node (`node_id`). Default: the one in the file `node-id` of `data_dir`, else a
-        /// new one.
+        /// The node ID (`node_id`). Default: the ID in the `node-id` file in `data_dir`, or a new
+        /// one.
         node_id: NodeId = id => derived().shown_as("NodeID", text),
         /// Name of this agent's datacenter.
         datacenter: Datacenter = "dc1".parse().expect("the name is a label")
@@ -76,38 +75,39 @@ keys! {
         /// Metadata of this node. Default: none.
         meta: Meta
             => key::<Meta>("node_meta").reloads().shown_as("NodeMeta", |it| it.iter().collect()),
-        /// Runs the agent as a server, which keeps a copy of the catalog.
+        /// Runs the agent as a server, which holds a replica of the catalog.
         server: bool => key("server").shown("ServerMode"),
-        /// Lets this server found a cluster alone. A `bootstrap_expect` of 1 does the same.
+        /// Lets this server bootstrap a cluster on its own. Equivalent to a `bootstrap_expect` of
+        /// 1.
         bootstrap: bool => key("bootstrap").shown("Bootstrap"),
-        /// Number of servers that found a cluster together, this one included. With 0 the server
-        /// waits until a cluster takes it in.
+        /// Number of servers that bootstrap a cluster together, including this one. With 0, the
+        /// server waits to be added to an existing cluster.
         expect: u32 => integer("bootstrap_expect", 0..=u32::MAX.into()).shown("BootstrapExpect"),
-        /// Whether it runs in development mode (`-dev`).
+        /// Whether the agent runs in development mode (`-dev`).
         development: bool => derived().shown("DevMode"),
-        /// Address of the servers' protocol for peers (`advertise_addr` and `ports.server`).
+        /// The advertised RPC address (`advertise_addr` and `ports.server`).
         server_address: SocketAddr = SocketAddr::new(lan, host.server_port.unwrap_or(0))
             => derived::<SocketAddr>().shown_as("ServerPort", |it| it.port().into()),
-        /// Address for gossip within the datacenter (`advertise_addr` and `ports.serf_lan`).
+        /// The advertised LAN gossip address (`advertise_addr` and `ports.serf_lan`).
         serf_lan: SocketAddr = SocketAddr::new(lan, host.lan_port)
             => derived::<SocketAddr>().shown_as("AdvertiseAddrLAN", |it| text(&it.ip())),
-        /// Address for gossip between datacenters (`advertise_addr_wan` and `ports.serf_wan`);
-        /// `None` if it is off.
+        /// The advertised WAN gossip address (`advertise_addr_wan` and `ports.serf_wan`). `None` if
+        /// WAN gossip is disabled.
         serf_wan: Option<SocketAddr> = host.wan_port.map(|port| SocketAddr::new(wan, port)),
-        /// Addresses on which HTTP and DNS listen, or templates.
+        /// Addresses or address templates on which HTTP and DNS listen.
         client: Vec<IpAddr> = vec![Ipv4Addr::LOCALHOST.into()]
             => key_with("client_addr", ip_list).shown("ClientAddrs"),
-        /// The address that agents of other datacenters use (`advertise_addr_wan`). Default: the
-        /// one that those of its own use.
+        /// The address that agents in remote datacenters use (`advertise_addr_wan`). Default: the
+        /// LAN address.
         wan_address: IpAddr = wan => derived().shown("AdvertiseAddrWAN"),
-        /// Directory for what must survive (`data_dir`).
+        /// Directory for persistent state (`data_dir`).
         data_dir: Option<PathBuf> = host.data_dir.clone(),
     }
     fn new(host: &Host, node: NodeName, id: NodeId, lan: IpAddr, wan: IpAddr);
 }
 
 impl Host {
-    /// Chooses name, id and addresses, and asks the machine for those that are not given.
+    /// Resolves the node name, ID and advertise addresses, detecting those that are not configured.
     pub(super) fn identity(&self, development: bool) -> Result<Identity, ConfigError> {
         if self.data_dir.is_none() && !development {
             return Err(ConfigError::NoDataDir);
@@ -125,7 +125,7 @@ impl Host {
         })
     }
 
-    /// Gives the defaults of DNS, unless it is off.
+    /// Returns the default DNS configuration, or `None` if DNS is disabled.
     pub(super) fn dns(&self, identity: &Identity) -> Option<dns::Config> {
         let addresses = self.dns_addresses.as_ref().unwrap_or(&identity.client);
         Some(dns::Config {
@@ -135,7 +135,7 @@ impl Host {
         })
     }
 
-    /// Gives the defaults of HTTP.
+    /// Returns the default HTTP configuration.
     pub(super) fn http(&self, identity: &Identity) -> http::Config {
         let addresses = self.http_addresses.as_ref().unwrap_or(&identity.client);
         let at = |ip: &IpAddr| Some(SocketAddr::new(*ip, self.http_port?));
@@ -145,7 +145,7 @@ impl Host {
         }
     }
 
-    /// Gives the defaults of the agent RPC, which only a server serves.
+    /// Returns the default RPC server configuration, or `None` on a client agent.
     pub(super) fn rpc(&self, identity: &Identity) -> Option<rpc::Config> {
         let port = self.server_port.filter(|_| identity.server)?;
         Some(rpc::Config::new(SocketAddr::new(self.bind, port)))
@@ -153,7 +153,7 @@ impl Host {
 }
 
 impl Identity {
-    /// Keeps the id of the node for later starts, where there is a `data_dir`.
+    /// Saves the node ID for later starts, if there is a `data_dir`.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -162,7 +162,7 @@ impl Identity {
         data_dir.map_or(Ok(()), |data_dir| node_id::keep(data_dir, self.node_id))
     }
 
-    /// Refuses keys that do not go together, and makes `bootstrap` of a `bootstrap_expect` of 1.
+    /// Rejects conflicting settings, and converts a `bootstrap_expect` of 1 into `bootstrap`.
     pub(super) fn validate(&mut self, host: &Host, tree: &Node) -> Result<(), Problem> {
         const NO_SERVER: &str = "only a server founds a cluster: it needs -server";
         let expect = self.expect;
@@ -192,18 +192,19 @@ impl Identity {
         Ok(())
     }
 
-    /// Gives this node's entry in the catalog.
+    /// Returns this node's catalog entry.
     pub(super) fn entry(&self) -> types::Node {
         let (lan, wan) = (self.serf_lan.ip(), self.wan_address);
         local::node_entry(self.node_id, self.node.clone(), lan, wan, &self.meta)
     }
 
-    /// Gives the directory for registrations and the log; development mode keeps them in memory.
+    /// Returns the directory for registrations and the Raft log, or `None` in development mode,
+    /// which keeps them in memory.
     pub(super) fn state_dir(&self) -> Option<PathBuf> {
         self.data_dir.clone().filter(|_| !self.development)
     }
 
-    /// Gives the defaults of Raft.
+    /// Returns the default Raft configuration.
     pub(super) fn raft(&self) -> raft::Config {
         let (name, address) = (self.node.to_string(), self.server_address);
         let directory = self.state_dir().as_deref().map(raft_directory);
@@ -211,7 +212,7 @@ impl Identity {
     }
 }
 
-/// Gives the directory of the log of a server with this `data_dir`.
+/// Returns the Raft directory within `data_dir`.
 pub(crate) fn raft_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("raft")
 }

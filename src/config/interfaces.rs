@@ -1,5 +1,5 @@
-//! The addresses of this machine's interfaces, and what address templates ask about them. The sets
-//! of networks are those of the RFCs named beside them.
+//! This machine's interface addresses, and the predicates that address templates apply to them.
+//! Each network table follows the RFC named next to it.
 
 use std::cmp::Ordering;
 use std::net::IpAddr;
@@ -13,19 +13,19 @@ use herald_types as types;
 /// One address of one interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Interface {
-    /// Name, as in `eth0`.
+    /// The interface name, such as `eth0`.
     pub(super) name: String,
-    /// Its address.
+    /// The IP address.
     pub(super) address: IpAddr,
-    /// Length of the network's prefix, in bits.
+    /// The network prefix length, in bits.
     pub(super) prefix: u8,
-    /// What the system says about it.
+    /// The interface flags reported by the kernel.
     pub(super) flags: InterfaceFlags,
-    /// Whether the default route leaves through it.
+    /// Whether the default route uses this interface.
     pub(super) default: bool,
 }
 
-/// Every address of this machine, in the system's order; none if the system does not tell.
+/// Returns all addresses of this machine in the system's order, or none if they cannot be listed.
 pub(super) fn all() -> Vec<Interface> {
     let Ok(found) = nix::ifaddrs::getifaddrs() else {
         return Vec::new();
@@ -48,7 +48,7 @@ pub(super) fn all() -> Vec<Interface> {
         .collect()
 }
 
-/// The networks of this machine's interfaces, each once, in order.
+/// Returns the networks of this machine's interfaces, sorted and deduplicated.
 pub(super) fn networks() -> Vec<types::Network> {
     // Without a netmask only the address itself is known.
     let network = |found: Interface| match found.prefix {
@@ -59,7 +59,7 @@ pub(super) fn networks() -> Vec<types::Network> {
     networks.map(types::Network::from).collect()
 }
 
-/// Bits set in a netmask.
+/// Counts the bits set in a netmask.
 fn ones(mask: IpAddr) -> u8 {
     let ones = match mask {
         IpAddr::V4(mask) => mask.to_bits().count_ones(),
@@ -68,7 +68,7 @@ fn ones(mask: IpAddr) -> u8 {
     u8::try_from(ones).expect("an address has at most 128 bits")
 }
 
-/// The interface of the IPv4 default route, as Linux tells it.
+/// Returns the interface of the IPv4 default route, from the Linux routing table.
 fn default_interface() -> Option<String> {
     let routes = std::fs::read_to_string("/proc/net/route").ok()?;
     routes.lines().skip(1).find_map(|line| {
@@ -79,22 +79,23 @@ fn default_interface() -> Option<String> {
 }
 
 impl Interface {
-    /// Whether the system has set this flag.
+    /// Returns whether `flag` is set.
     pub(super) fn has(&self, flag: InterfaceFlags) -> bool {
         self.flags.contains(flag)
     }
 
-    /// Whether its address is set apart for special purposes (RFC 6890), mostly private use.
+    /// Returns whether the address is special-purpose (RFC 6890), which mostly means private.
     pub(super) fn is_private(&self) -> bool {
         self.is_in(&SPECIAL)
     }
 
-    /// Whether routers pass on what comes from its address (RFC 6890 §2.2).
+    /// Returns whether routers forward traffic from this address (RFC 6890 §2.2).
     pub(super) fn is_forwardable(&self) -> bool {
         !self.is_in(&NOT_FORWARDED)
     }
 
-    /// Whether its address lies in one of the networks of a table of this file.
+    /// Returns whether the address is in one of `networks`, which must be one of this module's
+    /// tables.
     pub(super) fn is_in(&self, networks: &[&str]) -> bool {
         networks.iter().any(|text| {
             let network: IpNet = text.parse().expect("the tables hold networks");
@@ -102,35 +103,35 @@ impl Interface {
         })
     }
 
-    /// IPv4 first.
+    /// Orders IPv4 before IPv6.
     pub(super) fn compare_type(&self, other: &Self) -> Ordering {
         self.address.is_ipv6().cmp(&other.address.is_ipv6())
     }
 
-    /// The larger network, which has the shorter prefix, first.
+    /// Orders larger networks (shorter prefixes) first.
     pub(super) fn compare_size(&self, other: &Self) -> Ordering {
         self.prefix.cmp(&other.prefix)
     }
 
-    /// Those of the default route first.
+    /// Orders the interface of the default route first.
     pub(super) fn compare_default(&self, other: &Self) -> Ordering {
         other.default.cmp(&self.default)
     }
 
-    /// Gives the network that the address is part of.
+    /// Returns the network that contains the address.
     pub(super) fn network(&self) -> IpNet {
         IpNet::new(self.address, self.prefix).map_or(self.address.into(), |it| it.trunc())
     }
 }
 
-/// Reads a network; a bare address is a network of one.
+/// Parses a network. A bare address is a single-host network.
 pub(super) fn parse_network(text: &str) -> Result<IpNet, String> {
     let alone = text.parse::<IpAddr>().map(IpNet::from);
     let network = alone.or_else(|_| text.parse());
     network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
 }
 
-/// The networks that an RFC sets apart; `None` where that RFC is not known.
+/// Returns the networks that an RFC reserves, or `None` for an unknown RFC.
 pub(super) fn networks_of(number: u32) -> Option<&'static [&'static str]> {
     Some(match number {
         919 => &["255.255.255.255/32"],
@@ -152,7 +153,7 @@ pub(super) fn networks_of(number: u32) -> Option<&'static [&'static str]> {
     })
 }
 
-/// RFC 6890 §2.2.2 and §2.2.3.
+/// Special-purpose networks (RFC 6890 §2.2.2 and §2.2.3).
 const SPECIAL: [&str; 27] = [
     "0.0.0.0/8",
     "10.0.0.0/8",
@@ -183,7 +184,7 @@ const SPECIAL: [&str; 27] = [
     "fe80::/10",
 ];
 
-/// Those of them whose column "Forwardable" says no.
+/// The special-purpose networks that are not marked "Forwardable".
 const NOT_FORWARDED: [&str; 15] = [
     "0.0.0.0/8",
     "127.0.0.0/8",

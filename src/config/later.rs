@@ -1,11 +1,11 @@
-//! Keys of Consul for features that do not exist yet. They are refused by name instead of
-//! being ignored, unless their value asks for nothing. Keys that could have no effect here
-//! are accepted with any value.
+//! Consul settings for features that herald does not support yet. They are rejected by name rather
+//! than ignored, unless their value leaves the feature off. Settings that could have no effect in
+//! herald are accepted with any value.
 
 use herald_base::document::keys::{UNSUPPORTED, asks_for_nothing};
 use herald_base::document::{Fields, FromField as _, Node, Problem};
 
-/// Keys by section.
+/// The unsupported settings, by section.
 const KEYS: [(&str, &[&str]); 12] = [
     ("", &TOP),
     ("addresses", &["https", "grpc", "grpc_tls"]),
@@ -58,7 +58,7 @@ const KEYS: [(&str, &[&str]); 12] = [
         ],
     ),
     ("telemetry", &TELEMETRY),
-    // There is neither HTTPS nor gRPC to speak TLS.
+    // herald has no HTTPS or gRPC listener.
     ("tls", &["grpc", "https"]),
     ("tls.defaults", &TLS),
     ("tls.internal_rpc", &TLS),
@@ -74,8 +74,8 @@ const KEYS: [(&str, &[&str]); 12] = [
     ),
 ];
 
-/// Keys that are taken with any value, by section: those of a service mesh, of another way
-/// to the same answers, of licences.
+/// Settings that are accepted with any value, by section. They concern the service mesh,
+/// alternative ways to produce the same results, or licensing.
 const WITHOUT_EFFECT: [(&str, &[&str]); 2] = [
     (
         "",
@@ -101,15 +101,16 @@ const WITHOUT_EFFECT: [(&str, &[&str]); 2] = [
     ),
 ];
 
-/// The keys among them, all at the top, from which an operator may expect an effect.
+/// The ignored settings that get a warning, because an operator may expect an effect. All are
+/// top-level.
 const WARNED_OF: [&str; 3] = [
     "acl_enforce_version_8",
     "experiments",
     "tls_prefer_server_cipher_suites",
 ];
 
-/// Other ways out than Prometheus; and host names in the names of figures, which a scraper adds as
-/// a label by itself.
+/// Metrics sinks other than Prometheus, and host names in metric names (a scraper adds the host as
+/// a label itself).
 const TELEMETRY: [&str; 22] = [
     "circonus_api_app",
     "circonus_api_token",
@@ -199,7 +200,7 @@ const TOP: [&str; 59] = [
     "verify_incoming_https",
 ];
 
-/// Takes all these keys out of a configuration.
+/// Consumes all unsupported and ignored settings from `fields`.
 pub(super) fn take(fields: &mut Fields<'_>) {
     for (section, keys) in KEYS {
         fields.section(section).unsupported(keys);
@@ -207,7 +208,8 @@ pub(super) fn take(fields: &mut Fields<'_>) {
     for (section, keys) in WITHOUT_EFFECT {
         fields.section(section).skip(keys);
     }
-    // Unlike the other features that a key disables, this one exists and cannot be turned off.
+    // Unlike the other features with a `disable_` setting, coordinates exist and cannot be turned
+    // off.
     if let Some(mut field) = fields.remove("disable_coordinates")
         && field.filled().and_then(bool::from_field) == Some(true)
     {
@@ -215,7 +217,7 @@ pub(super) fn take(fields: &mut Fields<'_>) {
     }
 }
 
-/// Warnings about keys at the top of `tree` that have no effect, where they ask for one.
+/// Returns a warning for each top-level setting in `tree` that requests an effect but has none.
 pub(super) fn without_effect(tree: &Node) -> Vec<Problem> {
     let entries = tree.entries().iter().filter(|entry| {
         let mut keys = WARNED_OF.iter();

@@ -1,10 +1,10 @@
-//! How much is logged.
+//! The log level setting.
 
 use std::str::FromStr;
 
 use herald_base::document::from_field;
 
-/// How much is logged.
+/// A log level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "UPPERCASE")]
 pub enum Level {
@@ -24,11 +24,11 @@ from_field! {
     Level => |field| field.filled()?.parse("a log level as a string", str::parse),
 }
 
-/// The text is no log level; nothing was changed.
+/// A string is not a valid log level.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid log level {text:?}, it must be one of trace, debug, info, warn, error")]
 pub struct LevelError {
-    /// The text that was refused.
+    /// The rejected string.
     pub text: String,
 }
 

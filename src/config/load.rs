@@ -1,5 +1,5 @@
-//! Finds and reads configuration files, and lays development mode, files, flags and fragments over
-//! each other in this order, later ones winning.
+//! Finds and reads configuration files, and merges all sources. In order of increasing precedence:
+//! development defaults, files, flags and `-hcl` fragments.
 
 use std::fs;
 use std::io;
@@ -11,10 +11,10 @@ use herald_base::document::{Node, Place, Problem, Value};
 use super::error::ConfigError;
 use super::{assemble, hcl, later};
 
-/// Largest configuration file, in octets.
+/// Maximum size of a configuration file, in bytes.
 const FILE_OCTETS_MAX: u64 = 4 * 1024 * 1024;
 
-/// What `-dev` sets, below files and flags.
+/// The defaults of `-dev`, which files and flags override.
 const DEVELOPMENT: &str = r#"{
     "bind_addr": "127.0.0.1", "log_level": "DEBUG", "server": true, "ui": true,
     "gossip_lan": {"gossip_interval": "100ms", "probe_interval": "100ms",
@@ -23,24 +23,25 @@ const DEVELOPMENT: &str = r#"{
         "probe_timeout": "100ms", "suspicion_mult": 3}
 }"#;
 
-/// Everything said on the command line.
+/// The configuration sources given on the command line.
 #[derive(Clone, Debug, Default)]
 pub struct Flags {
-    /// Development mode: one server in memory, on the loopback address.
+    /// Development mode: a single in-memory server on the loopback address.
     pub development: bool,
     /// Files and directories in the order given.
     pub files: Vec<PathBuf>,
-    /// Language of all files, whatever their names (`-config-format`).
+    /// The format of all files, regardless of extension (`-config-format`).
     pub format: Option<Format>,
-    /// Name and text of an environment variable that counts as one more JSON file, after the others.
+    /// Name and value of an environment variable that is treated as one more JSON file, after the
+    /// others.
     pub variable: Option<(String, String)>,
-    /// Pieces of configuration in HCL (`-hcl`); they win over all else.
+    /// HCL fragments (`-hcl`), which override everything else.
     pub fragments: Vec<String>,
-    /// Flags that stand for a key of the files.
+    /// Flags that correspond to a setting.
     pub settings: Vec<Setting>,
 }
 
-/// Language of a file.
+/// The format of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
     /// `.json`.
@@ -49,7 +50,7 @@ pub enum Format {
     Hcl,
 }
 
-/// The text names no language of files; nothing was changed.
+/// A string is not a valid configuration format.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("it must be hcl or json")]
 pub struct FormatError;
@@ -66,7 +67,7 @@ impl FromStr for Format {
 }
 
 impl Format {
-    /// The language that a file's name tells.
+    /// Infers the format from a file's extension.
     fn of(path: &Path) -> Option<Self> {
         let end = path.extension()?.to_str()?;
         end.parse().ok()
@@ -80,25 +81,25 @@ impl Format {
     }
 }
 
-/// One flag that stands for a key of the files and wins over them.
+/// A flag that corresponds to a setting and overrides the files.
 #[derive(Clone, Debug)]
 pub struct Setting {
     /// The flag's name without dashes.
     pub flag: &'static str,
-    /// The key it stands for, as in `ports.dns`.
+    /// The corresponding setting, such as `ports.dns`.
     pub key: &'static str,
-    /// Its value.
+    /// The flag's value.
     pub value: SettingValue,
 }
 
-/// Value of a flag.
+/// The value of a flag.
 #[derive(Clone, Debug)]
 pub enum SettingValue {
-    /// A text.
+    /// A string.
     Text(String),
-    /// A whole number.
+    /// An integer.
     Number(i64),
-    /// On or off.
+    /// A boolean.
     Boolean(bool),
     /// One item of a list, as in `-retry-join 10.0.0.1`.
     Item(String),
@@ -106,7 +107,7 @@ pub enum SettingValue {
     Pair(String, String),
 }
 
-/// Reads everything that `flags` name into one tree; also gives the warnings about the files.
+/// Merges all sources named by `flags` into one tree. Also returns warnings about the files.
 pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> {
     let mut whole = Node {
         place: Place::default(),
@@ -125,7 +126,8 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
         .map(|(name, text)| Ok(Node::parse(name, text)?));
     for node in files.chain(variable) {
         let node = node?;
-        // A mistake is an error also where a later file or flag hides it.
+        // Validate each file on its own, so that an error counts even if a later file or flag
+        // overrides it.
         if let Err(mistakes) = assemble::read(&node) {
             problems.extend(mistakes);
         }
@@ -144,10 +146,11 @@ pub(super) fn merge(flags: &Flags) -> Result<(Node, Vec<Problem>), ConfigError> 
     Ok((whole, warnings))
 }
 
-/// Keys that define what an agent registers and watches. They often have files of their own.
+/// Settings that define what an agent registers and watches. They often live in separate files.
 const DEFINITION_KEYS: [&str; 5] = ["service", "services", "check", "checks", "watches"];
 
-/// Fills in what an agent would get from other files or from flags, so that `tree` can be validated alone.
+/// Fills in settings that an agent would get from other files or flags, so that `tree` can be
+/// validated alone.
 pub(super) fn complete(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, Problem> {
     if tree.entries().is_empty() || tree.find("data_dir").is_some() {
         return Ok(tree);
@@ -158,7 +161,8 @@ pub(super) fn complete(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, 
             .any(|it| it.eq_ignore_ascii_case(key))
     };
     let rest = if tree.entries().iter().all(|it| is_definition(&it.key)) {
-        // Definitions say nothing about the agent, so this machine's addresses must not matter.
+        // Definitions alone say nothing about the agent, so this machine's addresses must not
+        // matter.
         r#"{"data_dir": "/nonexistent", "bind_addr": "127.0.0.1", "enable_local_script_checks": true}"#
     } else {
         let message = "is not set: the agent needs it from another file or from -data-dir";
@@ -168,7 +172,7 @@ pub(super) fn complete(tree: Node, warnings: &mut Vec<Problem>) -> Result<Node, 
     Ok(Node::parse("assumed defaults", rest)?.merge(tree))
 }
 
-/// Makes a file ready to be laid over others, and adds what its author should know to `warnings`.
+/// Normalises a file for merging, and appends its warnings to `warnings`.
 fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
     warnings.extend(node.repetitions());
     warnings.extend(later::without_effect(&node));
@@ -178,7 +182,7 @@ fn prepare(mut node: Node, warnings: &mut Vec<Problem>) -> Node {
 }
 
 impl Setting {
-    /// Makes the tree of a file that says the same.
+    /// Builds the tree of an equivalent configuration file.
     fn node(&self) -> Node {
         let place = Place::new(format!("flag -{}", self.flag), None);
         let node = |value| Node {
@@ -196,8 +200,8 @@ impl Setting {
     }
 }
 
-/// Files as given, and in the place of each directory its `.json` and `.hcl` files in name order;
-/// with a `format`, all its files.
+/// Lists the files to read. Each directory is replaced by its `.json` and `.hcl` files in name
+/// order, or by all its files if `format` is set.
 fn find_files(
     paths: &[PathBuf],
     format: Option<Format>,
@@ -222,8 +226,8 @@ fn find_files(
             let Some(format) = format.or_else(|| Format::of(&path)) else {
                 continue;
             };
-            // A link that leads nowhere, or a file that may not be looked at, is not "no file":
-            // what it held would go from the catalog without a word.
+            // A dangling link or an inaccessible file is an error. Skipping it would silently
+            // remove its services from the catalog.
             let metadata = fs::metadata(&path).map_err(|source| ConfigError::Read {
                 path: path.clone(),
                 source,
@@ -238,33 +242,33 @@ fn find_files(
     Ok(files)
 }
 
-/// Keys of a file that holds services and nothing else.
+/// The only settings allowed in a service file.
 const SERVICE_KEYS: [&str; 2] = ["service", "services"];
 
-/// A file that holds services and nothing else.
+/// A file that contains only service definitions.
 #[derive(Debug)]
 pub struct ServiceFile {
-    /// The services as the file spells them, in its order.
+    /// The services as written in the file, in order.
     pub services: Vec<serde_json::Value>,
-    /// What is taken, and probably not meant.
+    /// Warnings about content that is accepted but probably unintended.
     pub warnings: Vec<Problem>,
 }
 
-/// Reads a file that holds services and nothing else: HCL where its name ends in `.hcl`, else JSON.
+/// Reads a file that contains only services: as HCL if its name ends in `.hcl`, otherwise as JSON.
 ///
 /// # Errors
-/// It cannot be read or is not of its language, or its mistakes: what an agent would not take from
-/// a file of its own.
+/// The file cannot be read or parsed, or contains something that an agent would reject in its own
+/// configuration.
 pub fn read_services(path: &Path) -> Result<ServiceFile, ConfigError> {
     let node = read_service_file(path)?;
     assemble::read(&node).map_err(ConfigError::Values)?;
     Ok(ServiceFile::of(node))
 }
 
-/// Reads a file of services that are to be removed: of each an id or a name will do.
+/// Reads a file of services to deregister. Each service needs only an ID or a name.
 ///
 /// # Errors
-/// It cannot be read or is not of its language, or it has other keys.
+/// The file cannot be read or parsed, or contains other settings.
 pub fn read_services_to_remove(path: &Path) -> Result<ServiceFile, ConfigError> {
     read_service_file(path).map(ServiceFile::of)
 }

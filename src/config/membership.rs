@@ -19,52 +19,52 @@ use super::error::without_number;
 use super::identity::{Host, Identity};
 
 keys! {
-    /// The pools that an agent is in.
+    /// Settings of an agent's gossip pools.
     #[derive(Clone, Debug)]
     pub struct Gossip {
-        /// That of its datacenter.
+        /// The LAN pool of the local datacenter.
         lan: Pool = Pool::lan(host, identity) => pool("LAN"),
-        /// That of the servers of all datacenters; `None` for a client agent, and where it is off
-        /// (`ports.serf_wan` of -1).
+        /// The WAN pool of the servers of all datacenters. `None` on a client agent, or if disabled
+        /// (`ports.serf_wan` is -1).
         wan: Option<Pool> = Pool::wan(host, identity) => pool("WAN"),
-        /// Key that encrypts gossip, as `herald keygen` prints it, or `@path` of a file that holds
-        /// it. A keyring in `data_dir` wins over it. Default: no encryption.
+        /// Gossip encryption key as printed by `herald keygen`, or `@path` to read it from a file.
+        /// An existing keyring in `data_dir` takes precedence. Default: no encryption.
         encrypt: Option<GossipKey>
             => key_with("encrypt", |it| Some(gossip_key(it)))
                 .shown_as("EncryptKey", |key| key.as_ref().map_or("", |_| "hidden").into()),
-        /// Drops gossip that the agent cannot decrypt.
+        /// Drops incoming gossip that the agent cannot decrypt.
         verify_incoming: bool = true
             => key("encrypt_verify_incoming").shown("EncryptVerifyIncoming"),
-        /// Encrypts the gossip that the agent sends, if it has a key.
+        /// Encrypts outgoing gossip, if the agent has a key.
         verify_outgoing: bool = true
             => key("encrypt_verify_outgoing").shown("EncryptVerifyOutgoing"),
-        /// Joins the remembered members at the start, although this agent had left.
+        /// Rejoins previously known members at startup, even if this agent left the cluster.
         rejoin_after_leave: bool => key("rejoin_after_leave").shown("RejoinAfterLeave"),
     }
     pub(super) fn new(host: &Host, identity: &Identity);
 }
 
 keys! {
-    /// How an agent is in one pool.
+    /// Settings of one gossip pool.
     #[derive(Clone, Debug)]
     pub struct Pool {
-        /// Where it listens; a port of 0 takes a free one.
+        /// The listen address. Port 0 picks a free port.
         bind: SocketAddr = SocketAddr::new(bind.unwrap_or(host.bind), advertise.port())
             => derived().shown_as("SerfBindAddr*", url),
-        /// Where others reach it; a port of 0 stands for the one that was bound.
+        /// The advertised address. Port 0 means the port that was bound.
         advertise: SocketAddr = advertise => derived().shown_as("SerfAdvertiseAddr*", url),
-        /// Timing of membership.
+        /// SWIM timing.
         swim: swim::Config => part(),
-        /// Timing of the layer above.
+        /// Serf timing.
         serf: serf::Config => part(),
         /// Networks whose agents may be members of the pool. Default: all.
         allowed: Vec<Network>
             => key::<Vec<_>>("serf_lan_allowed_cidrs|serf_wan_allowed_cidrs")
                 .shown_as("SerfAllowedCIDRs*", |all| all.iter().map(text).collect()),
-        /// Where the keys are kept; `None` without `data_dir` or with `disable_keyring_file`.
+        /// The keyring file. `None` without `data_dir` or with `disable_keyring_file`.
         keyring_file: Option<PathBuf> = file(host, stem, "keyring")
             .filter(|_| !host.disable_keyring_file),
-        /// Where the members are kept for a restart; `None` without `data_dir`.
+        /// The file that persists the member list across restarts. `None` without `data_dir`.
         snapshot: Option<PathBuf> = file(host, stem, "snapshot"),
         /// The agents to join.
         join: Join => part(),
@@ -76,16 +76,16 @@ keys! {
     /// The agents to join in one pool.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Join {
-        /// Agents to join at the start. The start fails if none of them answers.
+        /// Agents to join at startup. Startup fails if none of them responds.
         start: Vec<Target>
             => key_with("start_join|start_join_wan", targets).shown("StartJoinAddrs*"),
-        /// Agents to join in the background. The agent tries again until one answers.
+        /// Agents to join in the background. The agent retries until one responds.
         retry: Vec<Target> => key_with("retry_join|retry_join_wan", targets).shown("RetryJoin*"),
-        /// Time between two attempts to join.
+        /// Time between join attempts.
         interval: Duration = Duration::from_secs(30)
             => span("retry_interval|retry_interval_wan", Duration::from_millis(100)..=Duration::MAX)
                 .shown_as("RetryJoinInterval*", time),
-        /// Number of failed attempts to join after which the agent stops; 0 is no bound.
+        /// Number of failed join attempts after which the agent exits; 0 means unlimited.
         attempts_max: u32
             => integer("retry_max|retry_max_wan", 0..=u32::MAX.into())
                 .shown("RetryJoinMaxAttempts*"),
@@ -106,7 +106,7 @@ impl Pool {
     }
 }
 
-/// Declares the keys of the pool `name`, which takes the place of `*` in what is shown of them.
+/// Declares the settings of the pool `name`, which replaces `*` in their displayed names.
 fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
     let mut key = keys::part::<T>();
     key.reader = Box::new(move |source| {
@@ -123,7 +123,7 @@ fn pool<T: Keys>(name: &'static str) -> keys::Key<T> {
     key
 }
 
-/// Gives the path of a pool's file, where Consul has it.
+/// Returns the path of a pool's file, in the same location as Consul.
 fn file(host: &Host, stem: &str, kind: &str) -> Option<PathBuf> {
     Some(host.data_dir.as_ref()?.join(format!("serf/{stem}.{kind}")))
 }
@@ -134,7 +134,7 @@ fn gossip_key(field: &mut Field<'_>) -> Option<GossipKey> {
         .parse("a key as a string of base64", read_key)
 }
 
-/// Reads a gossip key, or with `@path` the file that holds one.
+/// Parses a gossip key, or reads it from a file for `@path`.
 fn read_key(text: &str) -> Result<GossipKey, String> {
     let key = key_text(text)?.parse::<GossipKey>();
     key.map_err(|error| error.to_string())
@@ -156,10 +156,10 @@ pub(crate) fn key_text(text: &str) -> Result<String, String> {
     Err(format!("cannot read the key in {path}: {reason}"))
 }
 
-/// Most octets of a file that holds one key.
+/// Maximum number of bytes read from a key file.
 const KEY_FILE_OCTETS_MAX: u64 = 4_096;
 
-/// What a file holds, without blanks around it.
+/// Reads a key file and trims surrounding whitespace.
 fn read_key_file(path: &str) -> io::Result<String> {
     let mut text = String::new();
     let mut file = File::open(path)?.take(KEY_FILE_OCTETS_MAX);

@@ -1,21 +1,21 @@
-//! How much memory this process may take: that of the machine, or what its control group leaves it.
+//! The memory available to this process: the machine's total, or the cgroup limit if that is lower.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Memory in octets; `None` where the system does not tell.
+/// Returns the available memory in bytes, or `None` if it cannot be determined.
 pub(super) fn octets() -> Option<u64> {
     let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
     let machine = total(&read(Path::new("/proc/meminfo")));
     let files = limit_files(&read(Path::new("/proc/self/cgroup")));
-    // A group without a limit says "max", or a number beyond all memory.
+    // A cgroup without a limit reports "max", or a number larger than physical memory.
     let groups = files
         .iter()
         .filter_map(|file| read(file).trim().parse().ok());
     machine.into_iter().chain(groups).min()
 }
 
-/// `MemTotal`, which is written in KiB.
+/// Parses `MemTotal`, which is in KiB, and returns it in bytes.
 fn total(meminfo: &str) -> Option<u64> {
     let mut lines = meminfo.lines();
     let value = lines.find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -23,8 +23,8 @@ fn total(meminfo: &str) -> Option<u64> {
     kibibytes.checked_mul(1_024)
 }
 
-/// Files that hold the limits of the process's own groups and of those above them, all of which
-/// count, in both versions of control groups.
+/// Returns the memory limit files of the process's cgroups and their ancestors, all of which apply.
+/// Supports cgroup v1 and v2.
 fn limit_files(groups: &str) -> Vec<PathBuf> {
     let files = groups.lines().filter_map(|line| {
         let (_, rest) = line.split_once(':')?;

@@ -1,11 +1,12 @@
-//! The configuration: reads files and flags, checks them, and makes of them what each part needs.
+//! Agent configuration: reads files and flags, validates them, and builds each component's
+//! settings.
 //!
-//! Each part declares its own keys (`document::keys`), and [`Config`] lists the parts. `load` lays files
-//! and flags over each other. Consul's keys keep their names, defaults and meaning; `later` refuses by
-//! name those whose feature herald lacks.
+//! Each component declares its own settings (`document::keys`), and [`Config`] lists the
+//! components. `load` merges files and flags. Consul's settings keep their names, defaults and
+//! meaning; `later` rejects by name those for features that herald does not support.
 //!
-//! **Invariant**: a [`Config`] exists only if every value in it passed its check; nothing later in
-//! the program asks about configuration again.
+//! **Invariant**: a [`Config`] exists only if all its values are valid, so nothing later in the
+//! program needs to validate them again.
 
 mod addresses;
 mod advertise;
@@ -62,56 +63,57 @@ pub use node_id::NodeIdFileError;
 pub use written::KeyValues;
 
 keys! {
-    /// Everything an agent needs to start, checked.
+    /// The validated configuration of an agent.
     #[derive(Clone, Debug)]
     pub struct Config {
         /// The identity of the agent.
         identity: Identity = identity.clone() => part(),
-        /// What is logged.
+        /// Logging settings.
         log: Log => part(),
-        /// How figures are named and which are shown.
+        /// Metric naming and filtering.
         metrics: metrics::Naming => part(),
-        /// File that holds the process id while the agent runs.
+        /// File that holds the process ID while the agent runs.
         pid_file: Option<PathBuf> => key("pid_file"),
-        /// Which signals make it leave the cluster instead of just stopping.
+        /// Which signals make the agent leave the cluster instead of just stopping.
         leave: Leave = Leave::new(identity.server) => part(),
-        /// The pools that it is in.
+        /// The agent's gossip pools.
         gossip: Gossip = Gossip::new(host, identity) => part(),
-        /// The agent RPC; `None` on a client agent, which serves none.
+        /// The RPC server. `None` on a client agent.
         rpc: Option<RpcConfig> = host.rpc(identity) => part(),
-        /// How servers are called.
+        /// The connection pool for RPCs to servers.
         calls: herald_rpc::PoolConfig,
-        /// Certificates of the agent RPC, and which peers must show one. Default: no TLS.
+        /// TLS certificates for RPC, and which peers must present one. Default: no TLS.
         tls: TlsConfig => part(),
-        /// How a server takes part in the log.
+        /// Raft settings of a server.
         raft: herald_raft::Config = identity.raft() => part(),
-        /// The rules for voters in the cluster that it leads.
+        /// The rules by which the leader manages voters.
         autopilot: leader::Autopilot => part(),
-        /// Reads and writes of shared state.
+        /// Reads and writes of the replicated state.
         api: api::Config = api::Config::new(identity.datacenter.clone(), identity.server_address)
             => part(),
-        /// Octets of memory that the catalog of a server may take. A full catalog refuses to
-        /// grow; 0 is no bound. Default: a quarter of the memory that the process may take.
+        /// Maximum memory for a server's catalog, in bytes. A full catalog rejects writes that
+        /// would grow it; 0 means unlimited. Default: a quarter of the memory available to the
+        /// process.
         catalog_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
             => integer("limits.catalog_octets_max", 0..=i64::MAX).reloads(),
-        /// Octets of memory that all keys and values of a server may take. A full store refuses to
-        /// grow; 0 is no bound. Default: a quarter of the memory that the process may take.
+        /// Maximum memory for a server's KV store, in bytes. A full store rejects writes that would
+        /// grow it; 0 means unlimited. Default: a quarter of the memory available to the process.
         kv_octets_max: u64 = memory::octets().map_or(0, |octets| octets / 4)
             => integer("limits.kv_octets_max", 0..=i64::MAX).reloads(),
-        /// Octets of memory that all sessions of a server may take, each about 750. At the limit
-        /// none is created; 0 is no bound.
+        /// Maximum memory for a server's sessions, in bytes; each takes about 750. At the limit,
+        /// new sessions are rejected; 0 means unlimited.
         session_octets_max: u64 = 134_217_728
             => integer("limits.session_octets_max", 0..=i64::MAX).reloads(),
         /// Services and checks of this node.
         local: local::Config
             = local::Config::new(identity.entry(), identity.server, identity.state_dir()) => part(),
-        /// Services and checks that the agent registers. Each key takes one definition or a list of
-        /// them. Default: none.
+        /// Services and checks that the agent registers. Each setting takes one definition or a
+        /// list of them. Default: none.
         definitions: local::FileDefinitions => local::FileDefinitions::key().reloads(),
         /// Watches that the agent runs: one definition or a list of them. Default: none.
         watches: Vec<watch::Definition> => key_with("watches", watch::Definition::read_all).reloads(),
-        /// Keeps the agent from running the commands of `herald exec`. With `false`, everybody who can
-        /// write keys and send events can run any program as the agent's user.
+        /// Prevents the agent from running `herald exec` commands. With `false`, anyone who can
+        /// write KV entries and fire events can run any program as the agent's user.
         disable_remote_exec: bool = true => key("disable_remote_exec").shown("DisableRemoteExec"),
         /// This node's own entry in the catalog.
         leader: leader::Config = leader::Config {
@@ -119,39 +121,39 @@ keys! {
             datacenter: identity.datacenter.clone(),
             interval: Duration::from_secs(60),
         },
-        /// What DNS answers.
+        /// Options that determine the content of DNS answers.
         answers: dns::Options
             = dns::Options::new(identity.datacenter.clone(), identity.node.clone()) => part(),
         /// Directory of zone files that DNS serves as static zones.
         zones_dir: Option<PathBuf> => key("zones_dir"),
-        /// Where DNS listens; `None` if it is off.
+        /// DNS listener settings. `None` if DNS is disabled.
         dns: Option<dns::Config> = host.dns(identity) => part(),
-        /// Where HTTP listens; no address if it is off.
+        /// HTTP server settings, with no listen address if HTTP is disabled.
         http: http::Config = host.http(identity) => part(),
-        /// What it was read from, to be read again.
+        /// The flags this configuration was loaded from, retained for reloads.
         flags: Flags,
-        /// What was written there.
+        /// The values as configured, for detecting changes that need a restart.
         written: KeyValues,
-        /// What is taken, and an operator should know before relying on this agent.
+        /// Warnings about settings that were accepted but that an operator should know about.
         warnings: Vec<String> => derived().reloads(),
     }
     fn new(host: &Host, identity: &Identity);
 }
 
 keys! {
-    /// What is logged.
+    /// Logging settings.
     #[derive(Clone, Debug)]
     pub struct Log {
-        /// Least severe level that is logged: `trace`, `debug`, `info`, `warn` or `error`.
+        /// Minimum log level: `trace`, `debug`, `info`, `warn` or `error`.
         level: Level = Level::Info => key("log_level").reloads().shown_as("LogLevel", text),
-        /// Writes the log as one JSON object a line.
+        /// Writes the log as one JSON object per line.
         json: bool => key("log_json"),
-        /// Files that get the log besides standard output.
+        /// Log files, written in addition to standard output.
         file: Option<FileConfig> => log_file(),
     }
 }
 
-/// Declares the keys of the log's files, which count only if a path is given.
+/// Declares the log file settings, which take effect only if a path is set.
 fn log_file() -> keys::Key<Option<FileConfig>> {
     keys::Key::new("", |source| {
         let mut file = FileConfig::default();
@@ -167,11 +169,11 @@ keys! {
         /// Makes the agent leave the cluster on SIGTERM before it stops. Default: `true` on a
         /// client agent, `false` on a server.
         on_terminate: bool = !server => key("leave_on_terminate"),
-        /// Decides whether the agent leaves the cluster on SIGINT: with `skip_leave_on_interrupt`
-        /// it only stops. Default: a client agent leaves, a server only stops.
+        /// Makes the agent stop on SIGINT without leaving the cluster. Default: `false` on a client
+        /// agent, `true` on a server.
         on_interrupt: bool = !server
             => key_with("skip_leave_on_interrupt", |skip| Some(!skip.get::<bool>()?)),
-        /// Longest time that a leaving server waits for the others to go on without it.
+        /// Maximum time that a leaving server waits for the other servers to take over.
         drain: Duration = Duration::from_secs(5)
             => key("performance.leave_drain_time").shown_as("LeaveDrainTime", time),
     }
@@ -179,16 +181,16 @@ keys! {
 }
 
 impl Config {
-    /// Reads everything that `flags` name.
+    /// Loads the configuration from `flags` and the files they name.
     ///
     /// # Errors
-    /// The mistakes, each with file, line and key.
+    /// Returns the errors found, each with its file, line and setting.
     pub fn load(flags: &Flags) -> Result<Self, ConfigError> {
         let (tree, warnings) = load::merge(flags)?;
         assemble::assemble(&tree, &warnings, flags)
     }
 
-    /// Reads files that may be only a part of an agent's configuration, such as one service. The result is
+    /// Loads files that may hold only part of a configuration, such as one service. Use the result
     /// for [`Config::validate`], not for starting an agent.
     ///
     /// # Errors
@@ -199,18 +201,20 @@ impl Config {
         assemble::assemble(&tree, &warnings, flags)
     }
 
-    /// Gives the configuration in force once a running agent has taken over what it can of `new`.
+    /// Returns the effective configuration after a reload: `self` with the reloadable settings of
+    /// `new`.
     #[must_use]
     pub fn reloaded(&self, new: &Self) -> Self {
         let mut next = self.clone();
         next.reload(new);
+        // The node entry embeds the node metadata, which is reloadable.
         next.local.node = next.identity.entry();
         next
     }
 
-    /// Shows the configuration under Consul's names, without secrets.
+    /// Returns the configuration as JSON under Consul's names, without secrets.
     pub fn shown(&self) -> serde_json::Value {
-        // These follow from several keys; each of the others is declared with its key.
+        // These derive from several settings. All other fields are declared next to their setting.
         let mut shown = serde_json::json!({
             // Nomad reads these two to find out whether there is a service mesh.
             "ConnectEnabled": false,
@@ -230,7 +234,8 @@ impl Config {
         shown
     }
 
-    /// Has DNS and HTTP take over those of `sockets` that are where they listen. The others are closed.
+    /// Hands DNS and HTTP the inherited `sockets` that match their listen addresses, and closes the
+    /// rest.
     pub fn listen_on(&mut self, mut sockets: Sockets) {
         let datagrams = self.dns_addresses();
         let listeners = [datagrams.as_slice(), &self.http.listen].concat();
@@ -242,17 +247,17 @@ impl Config {
         self.http.sockets = sockets;
     }
 
-    /// The networks of this machine's interfaces as they are now, for
+    /// Returns the current networks of this machine's interfaces, for
     /// [`dns::Options::own_networks`].
     pub fn own_networks() -> Vec<Network> {
         interfaces::networks()
     }
 
-    /// Tries what only an agent's start would find out: whether its definitions may be registered
-    /// and its static zones be served. Changes nothing, on the disk neither.
+    /// Checks what would otherwise fail only at startup: that the definitions can be registered and
+    /// the static zones served. Has no side effects, on disk or otherwise.
     ///
     /// # Errors
-    /// Such an agent would not start.
+    /// An agent with this configuration would fail to start.
     pub fn validate(&self) -> Result<(), ConfigError> {
         local::validate(&self.local, &self.definitions)?;
         self.validate_zones()
@@ -266,7 +271,7 @@ impl Config {
         all.map(SocketAddr::from).collect()
     }
 
-    /// Where DNS is off, the static zones are not read.
+    /// Validates the static zones, unless DNS is disabled.
     fn validate_zones(&self) -> Result<(), ConfigError> {
         let directory = self.zones_dir.as_deref();
         let Some(directory) = directory.filter(|_| self.dns.is_some()) else {
@@ -279,7 +284,7 @@ impl Config {
     }
 }
 
-/// Parses HCL for `fuzz/`, and validates its keys as those of a file.
+/// Parses HCL and validates its settings like a configuration file, for fuzzing.
 #[cfg(fuzzing)]
 pub fn parse_hcl(text: &str) -> Result<serde_json::Value, Problem> {
     let node = hcl::parse("fuzz.hcl", text)?;

@@ -1,4 +1,4 @@
-//! Keeps the id of the node over restarts: an agent with a new id counts as another node.
+//! Persists the node ID across restarts. An agent with a new ID counts as a different node.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -9,15 +9,15 @@ use herald_types::NodeId;
 
 use super::error::ConfigError;
 
-/// The file that keeps it, in `data_dir`, as Consul has it.
+/// Returns the path of the node ID file in `data_dir`, the same as in Consul.
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("node-id")
 }
 
-/// The id that an earlier start kept; `None` if there was none.
+/// Loads the ID saved by an earlier start, or returns `None` if there is none.
 ///
 /// # Errors
-/// The file cannot be read or holds something else.
+/// The file cannot be read or does not contain a valid ID.
 pub(super) fn kept(data_dir: Option<&Path>) -> Result<Option<NodeId>, ConfigError> {
     let Some(path) = data_dir.map(file) else {
         return Ok(None);
@@ -32,18 +32,18 @@ pub(super) fn kept(data_dir: Option<&Path>) -> Result<Option<NodeId>, ConfigErro
     }
 }
 
-/// The file that keeps the node's id cannot be written. Nothing was changed.
+/// The node ID file cannot be written. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot keep the node id in {}: {source}", .path.display())]
 pub struct NodeIdFileError {
     /// The file.
     pub path: PathBuf,
-    /// What the system says.
+    /// The operating system's error.
     #[source]
     pub source: io::Error,
 }
 
-/// Keeps the id for later starts.
+/// Saves the ID for later starts.
 pub(super) fn keep(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
     let path = file(data_dir);
     let id = id.to_string();
@@ -55,7 +55,8 @@ pub(super) fn keep(data_dir: &Path, id: NodeId) -> Result<(), NodeIdFileError> {
             .recursive(true)
             .mode(0o700)
             .create(data_dir)?;
-        // Half an id after a crash would keep the agent from starting again.
+        // Write and rename, because a partial ID after a crash would prevent the agent from
+        // starting.
         let temporary = path.with_extension("new");
         let mut file = fs::File::create(&temporary)?;
         file.write_all(id.as_bytes())?;

@@ -1,4 +1,4 @@
-//! Turns the recursors as they are written into socket addresses. It takes every form that Consul takes.
+//! Resolves configured recursors to socket addresses. Accepts every form that Consul accepts.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 
@@ -15,7 +15,7 @@ const DNS_PORT: u16 = 53;
 pub(super) fn resolve(entries: &[String]) -> Result<Vec<SocketAddr>, String> {
     let mut addresses = Vec::new();
     for entry in entries {
-        // One entry may hold several recursors, as a template makes them.
+        // An entry may expand to several recursors if it is a template.
         for word in expand(entry)?.split_whitespace() {
             let address = resolve_one(word);
             addresses.push(address.map_err(|reason| format!("recursor {word:?}: {reason}"))?);
@@ -26,7 +26,7 @@ pub(super) fn resolve(entries: &[String]) -> Result<Vec<SocketAddr>, String> {
 
 fn resolve_one(text: &str) -> Result<SocketAddr, String> {
     let (host, port) = match text.rsplit_once(':') {
-        // An IPv6 address has a port only behind brackets.
+        // An IPv6 address can have a port only after brackets.
         Some((host, port)) if host.ends_with(']') || !host.contains(':') => (host, Some(port)),
         _ => (text, None),
     };
@@ -44,14 +44,15 @@ fn resolve_one(text: &str) -> Result<SocketAddr, String> {
     };
     let found = (host, number).to_socket_addrs();
     let found = found.map_err(|error| format!("no IP address, and not resolved: {error}"))?;
-    // Like Go, prefer IPv4: `localhost` is often both, and a local server listens on one.
+    // Prefer IPv4, as Go does: `localhost` often resolves to both, and a local server listens on
+    // only one.
     let mut address = found
         .min_by_key(SocketAddr::is_ipv6)
         .ok_or("it has no address")?;
     match (address.ip(), port) {
         (ip, _) if !ip.is_unspecified() => {}
         (_, None) => return Err("nothing can be sent to a wildcard address".to_owned()),
-        // With a port, Go takes the wildcard address for this machine.
+        // With a port, Go treats the wildcard address as this machine.
         (IpAddr::V4(_), Some(_)) => address.set_ip(Ipv4Addr::LOCALHOST.into()),
         (IpAddr::V6(_), Some(_)) => address.set_ip(Ipv6Addr::LOCALHOST.into()),
     }

@@ -1,6 +1,6 @@
-//! What a configuration may say, and an operator should know before relying on such an agent.
+//! Warnings about valid configurations that an operator should know about.
 //!
-//! Each warning is about something that is wrong or dangerous as it stands: an ordinary agent has
+//! Each warning is about something that is wrong or dangerous as configured. An ordinary agent gets
 //! none.
 
 use std::fs;
@@ -14,8 +14,7 @@ use herald_types::is_dns_label;
 
 use super::{Config, Identity};
 
-/// The warnings about a whole configuration, which was read from `tree`; `found` were found
-/// meanwhile.
+/// Returns all warnings about `config`, which was read from `tree`, starting with `load_warnings`.
 pub(super) fn warnings(found: &[Problem], tree: &Node, config: &Config) -> Vec<String> {
     let mut warnings: Vec<String> = found.iter().map(Problem::to_string).collect();
     warnings.extend(about_urls(&config.definitions));
@@ -31,7 +30,7 @@ pub(super) fn warnings(found: &[Problem], tree: &Node, config: &Config) -> Vec<S
     warnings
 }
 
-/// About HTTP checks that no request can be sent for.
+/// Warns about HTTP checks with an unusable URL.
 fn about_urls(definitions: &FileDefinitions) -> Vec<String> {
     let services = definitions.services.iter();
     let of_services = services.flat_map(|placed| {
@@ -47,7 +46,7 @@ fn about_urls(definitions: &FileDefinitions) -> Vec<String> {
     mistakes.collect()
 }
 
-/// About a number of servers that tolerates no more failures than one server less.
+/// Warns about an even server count, which tolerates no more failures than one server fewer.
 fn about_count(expect: u32) -> Option<String> {
     let less = expect.checked_sub(1)?;
     let more = expect.saturating_add(1);
@@ -64,7 +63,8 @@ fn about_count(expect: u32) -> Option<String> {
     }
 }
 
-/// Only servers are name servers, and `dns` leaves out those that resolvers could not use.
+/// Warns about a server whose node name is not a valid DNS label, which `dns` omits from NS
+/// answers. Client agents are never name servers.
 fn about_name(identity: &Identity) -> Option<String> {
     let named = !identity.server || is_dns_label(identity.node.as_str());
     (!named).then(|| {
@@ -77,7 +77,7 @@ fn about_name(identity: &Identity) -> Option<String> {
     })
 }
 
-/// About programs that other machines may start.
+/// Warns if other machines can register script checks.
 fn about_programs(config: &Config) -> Option<String> {
     let open = |address: &&SocketAddr| !address.ip().is_loopback();
     let address = config.http.listen.iter().find(open)?;
@@ -90,7 +90,7 @@ fn about_programs(config: &Config) -> Option<String> {
     })
 }
 
-/// About commands that every client of the cluster may run here.
+/// Warns if remote exec is enabled, which lets any client of the cluster run commands here.
 fn about_remote_exec(config: &Config) -> Option<String> {
     (!config.disable_remote_exec).then(|| {
         "disable_remote_exec is false: everybody who reaches the HTTP port of any agent of this \
@@ -99,7 +99,7 @@ fn about_remote_exec(config: &Config) -> Option<String> {
     })
 }
 
-/// About a cluster that takes in every machine of its network.
+/// Warns if any machine on the network can join the cluster.
 fn about_strangers(config: &Config) -> Option<String> {
     let lan = &config.gossip.lan;
     let reached = !(lan.bind.ip().is_loopback() || lan.advertise.ip().is_loopback());
@@ -115,7 +115,7 @@ fn about_strangers(config: &Config) -> Option<String> {
     })
 }
 
-/// About certificates that prove less than they seem to.
+/// Warns if certificates are verified without the server host name.
 fn about_certificates(config: &Config) -> Option<String> {
     let tls = &config.tls;
     (tls.verify_incoming && !tls.verify_server_hostname).then(|| {
@@ -125,7 +125,7 @@ fn about_certificates(config: &Config) -> Option<String> {
     })
 }
 
-/// About a key of gossip that every user of the machine can read.
+/// Warns if every user of the machine can read the gossip key.
 fn about_gossip_key(tree: &Node) -> Option<String> {
     let what = "the key of gossip";
     let node = tree.find("encrypt")?;
@@ -152,7 +152,7 @@ fn about_file(path: &Path, what: &str) -> Option<String> {
     })
 }
 
-/// Whether others than owner and group may read a file, and come so far.
+/// Returns whether other users can read the file and traverse all its parent directories.
 fn is_open_to_all(path: &Path) -> bool {
     let allows = |path: &Path, bit: u32| {
         fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & bit != 0)

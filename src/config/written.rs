@@ -1,4 +1,4 @@
-//! Remembers the keys that need a restart, so that a reload can name those that changed.
+//! Records the settings that need a restart, so that a reload can report which of them changed.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,20 @@ use itertools::Itertools as _;
 
 use herald_base::document::{Node, Value};
 
-/// The given keys that need a restart, with their values. `Debug` leaves them out: some are secret.
+/// The configured values of settings that need a restart. `Debug` omits them, because some are
+/// secret.
 #[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
 pub struct KeyValues(#[debug(skip)] BTreeMap<String, serde_json::Value>);
 
 impl KeyValues {
-    /// Collects the keys of `tree` that are not `reloaded`.
+    /// Collects the settings in `tree`, except those in `reloadable`.
     pub(super) fn of(tree: &Node, reloaded: &[&str]) -> Self {
         let mut keys = Self::default();
         keys.collect("", tree, reloaded);
         keys
     }
 
-    /// Lists in order the keys that `newer` gives another value.
+    /// Returns the settings whose value differs in `newer`, sorted by name.
     pub fn needing_restart<'a>(&'a self, newer: &'a Self) -> Vec<&'a str> {
         let keys = self.0.keys().merge(newer.0.keys()).dedup();
         let changed = keys.filter(|key| self.0.get(*key) != newer.0.get(*key));

@@ -1,4 +1,5 @@
-//! Remote execution: the keys and the event by which `herald exec` has agents run a command.
+//! Remote execution: the KV keys and the event through which `herald exec` runs a command on
+//! agents.
 //!
 //! The caller creates a session that deletes its keys, writes the `Job`, and sends an event with the
 //! `Address`. Each agent (`worker`) then writes its `Reply`s. Consul uses the same keys:
@@ -10,7 +11,7 @@
 //! _rexec/<session>/<node>/exit       the exit code
 //! ```
 //!
-//! **Invariant**: the caller's session locks every key, so none outlives it.
+//! **Invariant**: the caller's session locks every key, so none outlives the session.
 
 mod worker;
 
@@ -18,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use worker::start;
 
-/// The place of a job among the keys; the payload of its event.
+/// The location of a job in the KV store, and the payload of its event.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Address {
@@ -26,7 +27,7 @@ pub(crate) struct Address {
     pub(crate) session: String,
 }
 
-/// A command for agents. Of `script`, `args` and `command` the first that is given counts.
+/// A command for agents to run. The first of `script`, `args` and `command` that is set wins.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Job {
@@ -42,7 +43,7 @@ pub(crate) struct Job {
     pub(crate) wait: u64,
 }
 
-/// A key that an agent writes. They are in the order in which it does.
+/// A key that an agent writes, in the order of writing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub(crate) enum Reply {
     #[display("ack")]
@@ -54,7 +55,7 @@ pub(crate) enum Reply {
 }
 
 impl Address {
-    /// Gives the start of all keys of the job, without empty parts: agents of Consul drop those.
+    /// Returns the prefix of all the job's keys. Empty segments are dropped, as Consul agents do.
     pub(crate) fn directory(&self) -> String {
         let parts = self.prefix.split('/').chain([self.session.as_str()]);
         let parts = parts.filter(|part| !part.is_empty());
@@ -69,7 +70,7 @@ impl Address {
         format!("{}{node}/{reply}", self.directory())
     }
 
-    /// Gives the node and the reply that `key` stands for; `None` for any other key.
+    /// Parses `key` into a node and a reply. Returns `None` for any other key.
     pub(crate) fn reply_of<'a>(&self, key: &'a str) -> Option<(&'a str, Reply)> {
         match key.strip_prefix(&self.directory())?.rsplit_once('/')? {
             (node, "ack") => Some((node, Reply::Ack)),

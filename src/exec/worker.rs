@@ -1,7 +1,7 @@
-//! Runs the jobs that events announce to this agent, and writes their output to keys.
+//! Runs the jobs that events announce to this agent, and writes their output to the KV store.
 //!
-//! **Invariant**: a program runs only after its acknowledgement is stored. It is killed at the first reply
-//! that cannot be stored, so it ends soon after its caller.
+//! **Invariant**: a program runs only after its acknowledgement is stored. It is killed as soon as
+//! a reply cannot be stored, so it does not long outlive its caller.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -27,31 +27,31 @@ use herald_types::NodeName;
 
 use super::{Address, Job, Reply};
 
-/// Most jobs at a time; further ones get no acknowledgement.
+/// Maximum concurrent jobs. Further ones are not acknowledged.
 const JOBS_MAX: usize = 16;
-/// Most octets of a job's output that are stored: every server holds them in memory.
+/// Maximum bytes of a job's output that are stored, since every server holds them in memory.
 const OUTPUT_OCTETS_MAX: usize = 4 * 1024 * 1024;
-/// Octets of output that are stored without delay.
+/// Buffered output is flushed immediately once it reaches this size.
 const PART_OCTETS: usize = 64 * 1024;
-/// Most parts of one job: 36 hours of heartbeats at the usual pace.
+/// Maximum chunks per job: 36 hours of heartbeats at the usual rate.
 const PARTS_MAX: u32 = 65_536;
-/// Longest delay of output, and shortest time between two heartbeats.
+/// Maximum delay before output is flushed, and the minimum heartbeat interval.
 const DELAY: Duration = Duration::from_millis(200);
-/// Longest time between two heartbeats.
+/// Maximum heartbeat interval.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The exit code of a program that did not start.
+/// The exit code of a program that failed to start.
 const NOT_STARTED: i32 = 255;
-/// The exit code of a program that a signal ended.
+/// The exit code of a program killed by a signal.
 const SIGNALLED: i32 = -1;
 
 figures! {
-    /// Counts the jobs of `herald exec`.
+    /// Metrics of `herald exec` jobs.
     struct Counts {
         jobs: Counter[outcome] = "exec_jobs", "Jobs of remote execution, by outcome";
     }
 }
 
-/// A job was given up; its program has been killed, if it had started.
+/// A job was abandoned. Its program, if started, has been killed.
 #[derive(Debug, thiserror::Error)]
 enum JobError {
     #[error("its event or its key cannot be read: {0}")]
@@ -103,7 +103,7 @@ struct Worker {
 }
 
 impl Worker {
-    /// Runs the job that the payload of an event names, and logs how it ended.
+    /// Runs the job that an event payload names, and logs the outcome.
     async fn take(&self, payload: &[u8]) {
         let Ok(_place) = self.places.try_acquire() else {
             tracing::warn!(
@@ -151,7 +151,8 @@ impl Worker {
         Ok(code)
     }
 
-    /// Stores the program's output part by part, an empty one after each `silence`. Gives the exit code.
+    /// Stores the program's output in chunks, with an empty one after each idle
+    /// `heartbeat_interval`. Returns the exit code.
     async fn relay(
         &self,
         mut program: Program,
@@ -161,7 +162,7 @@ impl Worker {
         let mut room = OUTPUT_OCTETS_MAX;
         for number in 0..PARTS_MAX {
             let (mut part, mut code, mut due) = (Vec::new(), None, clock::now() + silence);
-            // The clock is asked too: a step that is always ready never times out.
+            // Check the clock too: a future that is always ready never times out.
             while code.is_none() && part.len() < PART_OCTETS && clock::now() < due {
                 let Ok(step) = timeout_at(due, program.step()).await else {
                     break;
@@ -192,13 +193,14 @@ impl Worker {
 
     async fn reply(&self, address: &Address, reply: Reply, value: &[u8]) -> Result<(), JobError> {
         let key = address.reply_key(self.node.as_str(), reply);
+        // Writing with the session's lock fails once the caller's session is gone.
         let lock = Condition::Acquire(&address.session);
         let stored = self.keys.put(&key, value, 0, lock).await?;
         stored.then_some(()).ok_or(JobError::Gone)
     }
 }
 
-/// Starts the program of a job. Its script, if it has one, must be kept until it ends.
+/// Starts a job's program. The returned script file, if any, must be kept until the program exits.
 fn launch(job: &Job) -> Result<(Program, Option<ScriptFile>), String> {
     let script = job.script.as_deref().map(ScriptFile::write).transpose();
     let script = script.map_err(|error| format!("cannot write the script: {error}"))?;
@@ -212,7 +214,7 @@ fn launch(job: &Job) -> Result<(Program, Option<ScriptFile>), String> {
     Ok((Program::start(&args, &[])?, script))
 }
 
-/// A temporary file that only the agent's user can read and run. Dropping it removes it.
+/// A temporary file that only the agent's user can read and execute. Removed on drop.
 struct ScriptFile(PathBuf);
 
 impl ScriptFile {

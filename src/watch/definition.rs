@@ -1,4 +1,4 @@
-//! Reads and validates the watches of configuration files.
+//! Reads and validates the watch definitions in configuration files.
 
 use std::time::Duration;
 
@@ -9,26 +9,26 @@ use herald_health::{Http, Settings};
 use super::handler::Handler;
 use super::subject::{Selection, Subject};
 
-/// Most watches of one agent.
+/// Maximum watches per agent.
 const WATCHES_MAX: usize = 1_024;
-/// Longest run of a program where no time is given.
+/// Default timeout of a script handler.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(600);
-/// Longest request where no time is given.
+/// Default timeout of an HTTP handler.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Headers of a request unless the definition has them.
+/// Default headers of an HTTP handler.
 const HEADERS: [(&str, &str); 2] = [
     ("Content-Type", "application/json"),
     ("User-Agent", concat!("herald/", env!("CARGO_PKG_VERSION"))),
 ];
 
-/// A valid watch. Two are equal if they mean the same, wherever and however they were written.
+/// A validated watch. Equivalent definitions compare equal, wherever and however they were written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Definition {
     pub(super) subject: Subject,
     pub(super) handler: Handler,
 }
 
-/// The fields about the handler, not yet validated.
+/// The unvalidated handler fields.
 struct HandlerDraft {
     kind: Option<String>,
     args: Vec<String>,
@@ -61,6 +61,7 @@ impl Definition {
 }
 
 fn selection(fields: &mut Fields<'_>) -> Selection {
+    // The token is accepted, but not used.
     fields.get::<String>("token");
     Selection {
         kind: fields.get("type"),
@@ -129,7 +130,7 @@ fn request(mut settings: Settings) -> Result<Handler, String> {
             header.push((name.to_owned(), vec![value.to_owned()]));
         }
     }
-    // Their order in a file does not make another watch.
+    // Sort, so that header order does not affect equality.
     header.sort();
     let limit = or(settings.timeout, REQUEST_TIMEOUT);
     let http = Http::new(settings);
@@ -138,7 +139,7 @@ fn request(mut settings: Settings) -> Result<Handler, String> {
     Ok(Handler::Request(http, limit))
 }
 
-/// Gives `default` for a time of zero, which stands for none.
+/// Returns `default` if `given` is zero, which means unset.
 fn or(given: Duration, default: Duration) -> Duration {
     if given.is_zero() { default } else { given }
 }

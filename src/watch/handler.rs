@@ -1,4 +1,4 @@
-//! Hands a change to a program or a URL, within a time limit.
+//! Watch handlers: pass a change to a program or a URL, with a timeout.
 
 use std::time::Duration;
 
@@ -7,20 +7,20 @@ use herald_health::{Http, Runner};
 
 use super::view::{Change, INDEX_VARIABLE};
 
-/// Most octets of a program's output that reach the log.
+/// Maximum bytes of a program's output that are logged.
 const OUTPUT_OCTETS_MAX: usize = 4_096;
 
 /// The receiver of a watch's changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Handler {
-    /// A program with its arguments.
+    /// A program with its arguments, and its timeout.
     Program(Vec<String>, Duration),
-    /// A request, still without its body.
+    /// An HTTP request without its body, and its timeout.
     Request(Http, Duration),
 }
 
 impl Handler {
-    /// Runs it once, and gives its output or the reason why it failed.
+    /// Runs the handler once. Returns its output, or the reason why it failed.
     pub(super) async fn run(&self, change: &Change, runner: &Runner) -> Result<String, String> {
         let index = change.index.to_string();
         match self {

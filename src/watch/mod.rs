@@ -1,10 +1,11 @@
-//! Watches: each follows keys, a view of the catalog or events, and runs a handler at each change.
+//! Watches: each observes keys, a catalog view or events, and runs a handler on every change.
 //!
-//! `subject` says what is read, and `view` is the loop; `herald watch` uses these two as well. An agent
-//! runs the `definition`s of its files, each with its `handler`.
+//! `subject` describes what is read, and `view` is the polling loop; `herald watch` uses both as
+//! well. An agent runs the `definition`s in its configuration files, each with its `handler`.
 //!
-//! **Invariant**: a watch runs one handler at a time; changes meanwhile become one further run.
-//! **Invariant**: a reload does not touch a watch whose definition is the same.
+//! **Invariant**: a watch runs one handler at a time. Changes in the meantime coalesce into one
+//! more run.
+//! **Invariant**: a reload does not touch a watch whose definition is unchanged.
 
 mod definition;
 mod handler;
@@ -29,7 +30,7 @@ pub(crate) use subject::{ReadError, Selection, Subject};
 pub(crate) use view::{Change, INDEX_VARIABLE, View};
 
 figures! {
-    /// Counts the watches of an agent, and how they fare.
+    /// Metrics of an agent's watches.
     struct Counts {
         watches: Gauge = "watches", "Watches that this agent runs";
         runs: Counter[outcome] = "watch_handler_runs", "Runs of the handlers of watches, by outcome";
@@ -41,7 +42,7 @@ figures! {
 #[derive(Debug)]
 pub struct Watches {
     shared: Arc<Shared>,
-    /// Dropping a guard ends its watch.
+    /// Dropping a guard stops its watch.
     running: Mutex<Vec<(Definition, DropGuard)>>,
     tasks: Tasks,
 }
@@ -61,7 +62,7 @@ pub fn start(
     tasks: &Tasks,
 ) -> Watches {
     let runner = Runner::new(RunnerConfig::default());
-    // No network is closed to handlers: only the operator's own files define them.
+    // Handlers may reach any network, since only the operator's own files define them.
     runner.allow(
         ["0.0.0.0/0", "::/0"]
             .iter()
@@ -82,7 +83,7 @@ pub fn start(
 }
 
 impl Watches {
-    /// Starts the definitions that are new, and ends the watches that are no longer defined.
+    /// Starts the new definitions, and stops the watches that are no longer defined.
     pub fn load(&self, definitions: &[Definition]) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let mut before = mem::take(&mut *running);
@@ -105,12 +106,13 @@ impl Watches {
     }
 }
 
-/// Runs one watch until `end`. A handler may finish its run: it may be the one that asked for the reload.
+/// Runs one watch until `cancel` fires. A running handler may finish, since it may be what
+/// triggered the reload.
 async fn follow(definition: Definition, shared: Arc<Shared>, end: CancellationToken) {
     let Definition { subject, handler } = definition;
     let (watch, counts) = (subject.to_string(), &shared.counts);
     let failed = |error: &ReadError, pause: Duration| {
-        // An agent that stops breaks off the read; that is no failure.
+        // A stopping agent aborts the read; that is not a failure.
         if end.is_cancelled() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Validates what a watch is to follow, and reads it once.
+//! Validates the subject of a watch, and reads it.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use serde_json::value::RawValue;
 use herald_client::http::{HttpClient, Method, RequestError, encode, with_query};
 use herald_client::kv::{Entry, Indexed, KvClient, LongPoll};
 
-/// How long an agent may hold back an answer.
+/// The wait time of a blocking query.
 const WAIT: Duration = Duration::from_secs(300);
 const TYPES: &str = "key, keyprefix, services, service, nodes, checks or event";
 
-/// The type and the conditions of a watch, as flags or a file give them.
+/// The type and filters of a watch, from flags or a file.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selection {
     pub(crate) kind: Option<String>,
@@ -29,7 +29,7 @@ pub(crate) struct Selection {
     pub(crate) stale: bool,
 }
 
-/// A read that a watch repeats.
+/// The query that a watch repeats.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Subject {
     resource: Resource,
@@ -45,7 +45,7 @@ enum Resource {
     Events,
 }
 
-/// A read has failed. Reading again is safe.
+/// A read failed. Safe to retry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReadError {
     #[error(transparent)]
@@ -57,7 +57,8 @@ pub(crate) enum ReadError {
 }
 
 impl Selection {
-    /// Makes the subject. A complaint writes `dash` before each name: flags have one, fields none.
+    /// Validates the options and builds the subject. Errors prefix each name with `dash`: `-` for
+    /// flags, empty for fields.
     pub(crate) fn validate(&self, dash: &str) -> Result<Subject, String> {
         let kind = self.kind.as_deref();
         let kind = kind.ok_or_else(|| format!("{dash}type is missing: {TYPES}"))?;
@@ -98,7 +99,7 @@ impl Selection {
         })
     }
 
-    /// Refuses a condition that the type has no use for: it must not look as if it were met.
+    /// Rejects filters that the type does not support, rather than silently ignoring them.
     fn refuse_foreign_conditions(&self, kind: &str, dash: &str) -> Result<(), String> {
         let conditions = [
             ("key", self.key.is_some(), &["key"][..]),
@@ -132,7 +133,7 @@ impl Selection {
 }
 
 impl Subject {
-    /// Reads it once, as indented JSON.
+    /// Reads the subject once, as indented JSON.
     pub(crate) async fn show(mut self, client: &HttpClient) -> Result<String, ReadError> {
         self.parameters.push("pretty".to_owned());
         Ok(self.read(client, 0).await?.content)
@@ -142,7 +143,7 @@ impl Subject {
         self.resource == Resource::Events
     }
 
-    /// Reads it as JSON, in a long poll unless `index` is 0.
+    /// Reads the subject as JSON, with a blocking query unless `index` is 0.
     pub(super) async fn read(
         &self,
         client: &HttpClient,
@@ -176,7 +177,7 @@ impl Subject {
         let (mut client, mut parameters) = (client.clone(), self.parameters.clone());
         if index > 0 {
             parameters.push(format!("index={index}&wait={}s", WAIT.as_secs()));
-            // Agents wait up to a sixteenth longer than asked.
+            // Agents wait up to a sixteenth longer than requested.
             client.limit += WAIT + WAIT / 16;
         }
         let path = with_query(path, &parameters);
@@ -187,12 +188,13 @@ impl Subject {
     }
 }
 
-/// Removes the slash that people put before a key, as `herald kv` does.
+/// Strips a leading slash from a key, as `herald kv` does.
 fn relative(key: &str) -> String {
     key.strip_prefix('/').unwrap_or(key).to_owned()
 }
 
-/// A key as handlers get it: its fields have another order than in the API, and `Session` is always there.
+/// A KV entry as handlers receive it. The field order differs from the API's, and `Session` is
+/// always present.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct KeyShape {
@@ -219,14 +221,14 @@ impl From<Entry> for KeyShape {
     }
 }
 
-/// Writes JSON with four spaces for each level, as agents do.
+/// Formats JSON with four-space indentation, as agents do.
 fn indented(value: &impl Serialize) -> serde_json::Result<String> {
     let mut writer = Serializer::with_formatter(Vec::new(), PrettyFormatter::with_indent(b"    "));
     value.serialize(&mut writer)?;
     Ok(String::from_utf8_lossy(&writer.into_inner()).into_owned())
 }
 
-/// Names the watch in the log, by the path and query of its read.
+/// Identifies the watch in the log by the path and query of its read.
 impl std::fmt::Display for Subject {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let path = match &self.resource {

@@ -1,4 +1,4 @@
-//! The loop of every watch: reads a subject again and again, and tells its changes.
+//! The polling loop of a watch: reads its subject repeatedly and yields the changes.
 
 use std::time::Duration;
 
@@ -9,27 +9,27 @@ use herald_client::kv::Indexed;
 
 use super::subject::{ReadError, Subject};
 
-/// The variable in which a program finds the index of its input.
+/// The environment variable that passes the index to a script handler.
 pub(crate) const INDEX_VARIABLE: &str = "CONSUL_INDEX";
-/// Pause after the first failed read; it doubles with each further one.
+/// Backoff after the first failed read. It doubles with each further failure.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Longest pause.
+/// Maximum backoff.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The input of one run of a handler: one line of JSON with its line feed, and the index.
+/// The input of one handler run: one newline-terminated line of JSON, and the index.
 pub(crate) type Change = Indexed<String>;
 
-/// A subject, and what was last seen of it.
+/// Polls a subject, and remembers its last result.
 pub(crate) struct View {
     client: HttpClient,
     subject: Subject,
-    /// Index of the last answer; 0 before the first and after an index that went back.
+    /// Index of the last response. 0 before the first one, and after the index went backwards.
     index: u64,
     last: Option<String>,
 }
 
 impl View {
-    /// Makes a view whose first change is the present state.
+    /// Creates a watcher whose first change is the current state.
     pub(crate) fn new(client: HttpClient, subject: Subject) -> Self {
         Self {
             client,
@@ -39,7 +39,8 @@ impl View {
         }
     }
 
-    /// Waits for the next change. `failed` learns of each failed read, and of the pause that follows.
+    /// Waits for the next change. Calls `on_error` for each failed read, with the backoff that
+    /// follows.
     pub(crate) async fn next(&mut self, failed: impl Fn(&ReadError, Duration)) -> Change {
         let mut failures = 0_u32;
         loop {
@@ -47,8 +48,9 @@ impl View {
                 Ok(Some(change)) => return change,
                 Ok(None) => failures = 0,
                 Err(error) => {
-                    // A server without a leader refuses at once and at no cost, and an agent that stops
-                    // was healthy until then. Backing off would delay changes by up to a minute.
+                    // A server without a leader rejects immediately and cheaply, and a stopping
+                    // agent was healthy until then. Backing off would delay changes by up to a
+                    // minute.
                     let text = error.to_string();
                     let is_passing = ["No cluster leader", "agent is stopping"]
                         .iter()
@@ -65,14 +67,16 @@ impl View {
         }
     }
 
-    /// Reads once, in a long poll if there was an answer before; `None` if nothing changed.
+    /// Reads once, as a blocking query if there was an earlier response. Returns `None` if nothing
+    /// changed.
     pub(crate) async fn read(&mut self) -> Result<Option<Change>, ReadError> {
         let read = Box::pin(self.subject.read(&self.client, self.index));
         let Indexed { index, content } = read.await?;
         let content = one_line(&content);
         let changed = self.last.is_none() || index != self.index;
         let changed = changed && self.last.as_ref() != Some(&content);
-        // An index that went back belongs to another history: begin again. That of events has no order.
+        // An index that went backwards belongs to another history, so start over. Event indexes are
+        // unordered.
         let went_back = index < self.index && !self.subject.is_events();
         self.index = if went_back { 0 } else { index.max(1) };
         if !changed {
@@ -80,7 +84,7 @@ impl View {
         }
         let news = match &self.last {
             Some(last) if self.subject.is_events() => match new_events(last, &content)? {
-                // The agent has only forgotten old events.
+                // The agent has only dropped old events.
                 none if none == "[]" => return Ok(None),
                 events => events,
             },
@@ -92,8 +96,8 @@ impl View {
     }
 }
 
-/// The events of the JSON list `now` that are not in the list `before`. An event never changes and
-/// has an id of its own, so its text tells it from all others.
+/// Returns the events in the JSON list `now` that are not in `before`. Events are immutable and
+/// have unique IDs, so comparing their JSON is enough.
 fn new_events(before: &str, now: &str) -> serde_json::Result<String> {
     let before: Vec<&RawValue> = serde_json::from_str(before)?;
     let mut now: Vec<&RawValue> = serde_json::from_str(now)?;
@@ -101,7 +105,7 @@ fn new_events(before: &str, now: &str) -> serde_json::Result<String> {
     serde_json::to_string(&now)
 }
 
-/// How long to pause after so many failures in a row.
+/// Returns the backoff after this many consecutive failures.
 fn pause(failures: u32) -> Duration {
     let doubled = 1_u32
         .checked_shl(failures.saturating_sub(1))
@@ -109,8 +113,8 @@ fn pause(failures: u32) -> Duration {
     PAUSE.saturating_mul(doubled).min(PAUSE_MAX)
 }
 
-/// JSON without blanks between its parts: programs read it by the line, and an agent in development
-/// mode breaks its answers into many.
+/// Strips the whitespace between JSON tokens. Handlers read by line, and a dev-mode agent
+/// pretty-prints its responses.
 fn one_line(json: &str) -> String {
     let (mut quoted, mut escaped) = (false, false);
     json.chars()

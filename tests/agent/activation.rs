@@ -1,4 +1,5 @@
-//! Sockets that a parent process holds and hands to one agent after the other, as systemd does.
+//! Socket activation: a parent process holds the sockets and passes them to successive agents, as
+//! systemd does.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::Stdio;
@@ -15,7 +16,7 @@ use crate::cli::{LIMIT, command, program, signal};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/peers/socket_parent.py");
 
-/// An address of its own, so that no other program has a port there.
+/// A dedicated address, so that no other program holds a port on it.
 const HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 88);
 
 /// `web.service.consul A`.
@@ -54,7 +55,7 @@ impl Parent {
         }
     }
 
-    /// Runs an agent with a service `web`; its process id.
+    /// Starts an agent with the service `web`, and returns its process ID.
     async fn run(&mut self) -> u32 {
         let text = json!({"dns_config": {"workers": 2},
             "service": {"name": "web", "address": "10.0.0.1", "port": 80}});
@@ -95,7 +96,7 @@ fn assert_found(answer: &[u8]) {
 async fn what_is_asked_while_no_agent_runs_is_answered_by_the_next_one() {
     let mut parent = Parent::start().await;
     for _ in 0..2 {
-        // Nothing runs: all of this waits in the sockets.
+        // No agent is running, so all of this queues in the sockets.
         let datagram = UdpSocket::bind((HOST, 0)).await.unwrap();
         datagram.connect(parent.dns).await.unwrap();
         datagram.send(QUERY).await.unwrap();

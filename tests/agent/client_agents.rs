@@ -1,4 +1,5 @@
-//! Client agents that know no server: what is theirs works, what is shared says why it does not.
+//! Client agents that know no server: local endpoints work, and cluster endpoints explain why they
+//! fail.
 
 use serde_json::{Value, json};
 
@@ -154,7 +155,7 @@ mod dns {
     use super::*;
     use herald_testkit::Directory;
 
-    /// Response code, records in authority, and the codes of extended errors.
+    /// Returns the RCODE, the number of authority records, and the extended error codes.
     fn verdict(answer: &Answer) -> (String, usize, Vec<u16>) {
         let message = &answer.message;
         let errors = message.edns.iter().flat_map(dig::extended_errors);
@@ -179,7 +180,7 @@ mod dns {
             let answer = agent.ask(question).await;
             let expected = ("SERVFAIL".to_owned(), 0, vec![14]);
             assert_eq!(verdict(&answer), expected, "{question}");
-            // A server may be found meanwhile, and resolvers keep a failure.
+            // The agent waits because a server may appear meanwhile, and resolvers cache failures.
             assert!(answer.elapsed > Duration::from_millis(500), "{question}");
         }
         agent.stop().await;

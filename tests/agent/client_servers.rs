@@ -1,4 +1,4 @@
-//! A client agent with a server behind it: what is asked of it is as if the server were asked.
+//! A client agent connected to a server: requests to the client behave as if sent to the server.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ impl Pair {
         put(self.client.http_address(), &path, &body.to_string()).await
     }
 
-    /// Two nodes with two services and checks of all kinds.
+    /// Registers two nodes with two services and checks of all kinds.
     async fn fill(&self) {
         for body in [
             json!({
@@ -99,7 +99,7 @@ impl Pair {
     }
 }
 
-/// What of an answer must be equal.
+/// Returns the parts of a response that must match between client and server.
 fn seen(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
     let headers = [
         "Content-Type",
@@ -118,7 +118,7 @@ fn seen(reply: &Reply) -> (u16, Vec<Option<String>>, String) {
 async fn every_read_is_answered_as_by_the_server() {
     let pair = Pair::start().await;
     pair.fill().await;
-    // At a client agent, only the second read is a hit.
+    // On a client agent, only the second read is a cache hit.
     pair.at_client("catalog/service/web?cached").await;
     for path in [
         "catalog/nodes",
@@ -188,7 +188,7 @@ async fn every_read_is_answered_as_by_the_server() {
         "catalog/nodes?index=1&wait=1s",
         "health/service/web?index=1&wait=1s",
     ] {
-        // The server may learn something between both reads.
+        // Retry, since the server's state may change between the two reads.
         let mut last = None;
         for _ in 0..50 {
             let expected = seen(&pair.at_server(path).await);
@@ -322,14 +322,14 @@ async fn a_blocking_read_at_the_client_wakes_by_a_change_at_the_server() {
         assert!(woken.index() > index, "{path}");
         assert!(woken.text().contains("new"), "{path}: {}", woken.text());
     }
-    // Nothing changes: the wait passes and the same index comes back.
+    // Without a change, the query times out and returns the same result.
     let index = pair.at_client("health/service/quiet").await.index();
     let path = format!("health/service/quiet?index={}&wait=100ms", index + 1_000);
     assert_eq!(pair.at_client(&path).await.json(), json!([]));
     pair.stop().await;
 }
 
-/// Programs that refuse names with `_` write them with `-`.
+/// Programs that reject `_` in host names use `-` instead.
 #[tokio::test]
 async fn a_client_finds_names_with_underscores_by_hyphens_also_without_a_server() {
     let pair = Pair::start().await;
@@ -343,10 +343,10 @@ async fn a_client_finds_names_with_underscores_by_hyphens_also_without_a_server(
         let question = format!("{service}.service.consul A");
         pair.client.ask(&question).await.data()
     };
-    // Nobody has asked for it by any name yet.
+    // Not cached yet under either spelling.
     assert_eq!(ask("first-app").await, ["10.0.0.1"]);
     assert_eq!(ask("no-app").await, [""; 0]);
-    // This one is in memory, under the name that nobody can be asked for any more.
+    // Cache it under its real name only; the hyphenated query comes after the server has stopped.
     assert_eq!(ask("other_app").await, ["10.0.0.1"]);
     pair.server.stop().await;
     assert_eq!(ask("other-app").await, ["10.0.0.1"]);

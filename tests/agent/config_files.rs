@@ -1,5 +1,5 @@
-//! Services and checks in configuration files, and what a reload makes of other files: registered
-//! without any request, asked for over DNS and HTTP.
+//! Services and checks defined in configuration files, and configuration reloads, observed over DNS
+//! and HTTP.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::support::cluster::TestCluster;
 use crate::support::eventually;
 use crate::support::http::{Connection, get, put};
 
-/// As tutorials print it, with a check that the test can report for.
+/// A service definition as tutorials show it, with a check whose result the test can control.
 const TUTORIAL: &str = r#"{
   "services": [
     {
@@ -37,7 +37,7 @@ const TUTORIAL: &str = r#"{
   ]
 }"#;
 
-/// One service with a TTL check named like it.
+/// Returns the definition of a service with a TTL check of the same name.
 fn service(name: &str, port: u16) -> String {
     json!({"service": {"name": name, "port": port,
         "check": {"id": name, "ttl": "1h", "status": "passing"}}})
@@ -50,21 +50,21 @@ async fn json_of(agent: &TestAgent, path: &str) -> Value {
     reply.json()
 }
 
-/// Ids of the services that the agent itself knows.
+/// Returns the IDs of the agent's local services.
 async fn services(agent: &TestAgent) -> Vec<String> {
     let services = json_of(agent, "/v1/agent/services").await;
     services.as_object().unwrap().keys().cloned().collect()
 }
 
-/// Status and output of a check at the agent.
+/// Returns the status and output of a local check.
 async fn check(agent: &TestAgent, id: &str) -> (String, String) {
     let checks = json_of(agent, "/v1/agent/checks").await;
     let text = |key: &str| checks[id][key].as_str().unwrap().to_owned();
     (text("Status"), text("Output"))
 }
 
-/// Waits until DNS answers a question with `part`: a busy machine may acknowledge a change before
-/// the catalog has it.
+/// Waits until the response to `question` contains `part`. On a busy machine, a change may be
+/// acknowledged before it reaches the catalog.
 async fn answers(agent: &TestAgent, question: &str, part: &str) {
     eventually(async || agent.ask(question).await.to_string().contains(part)).await;
 }
@@ -74,7 +74,7 @@ async fn reload(agent: &TestAgent) {
     assert_eq!((reply.status, reply.text()), (200, String::new()));
 }
 
-/// The reason why a reload is refused.
+/// Requests a reload that must fail, and returns the error.
 async fn refused(agent: &TestAgent) -> String {
     let reply = put(agent.http_address(), "/v1/agent/reload", "").await;
     assert_eq!(reply.status, 500);
@@ -126,7 +126,7 @@ async fn a_check_without_service_belongs_to_the_node() {
         (text("extra", "ServiceID"), text("extra", "Status")),
         ("web".into(), "warning".into())
     );
-    // Only a service's own check shows its type.
+    // Only a check defined inside a service reports its type.
     assert_eq!(
         (text("mem", "Type"), text("extra", "Type")),
         (String::new(), String::new())
@@ -172,7 +172,7 @@ async fn a_reload_adds_removes_and_keeps() {
     })
     .await;
     answers(&agent, "new.service.consul SRV", " 3 ").await;
-    // Changed in place, a service keeps what its check says.
+    // A service that is modified in place keeps its check's status and output.
     directory.write("kept.json", &service("kept", 4));
     reload(&agent).await;
     assert_eq!(
@@ -250,7 +250,7 @@ async fn a_reload_takes_on_node_metadata_answers_and_limits() {
     })
     .await;
     answers(&agent, "web.service.consul A", "\t42\t").await;
-    // Another output alone reaches the catalog at once now.
+    // With this interval, a change of output alone reaches the catalog immediately.
     agent
         .put("/v1/agent/check/pass/web?note=fine", Value::Null)
         .await;
@@ -265,7 +265,7 @@ async fn a_reload_takes_on_node_metadata_answers_and_limits() {
     assert_eq!(shown["HTTPMaxConnsPerClient"], 57);
     assert_eq!(shown["LogLevel"], "WARN");
     assert_eq!(shown["NodeMeta"]["rack"], "7");
-    // What only a restart changes stays as it is.
+    // Settings that need a restart are unchanged.
     assert_eq!(
         (&shown["Datacenter"], &itself["Config"]["Datacenter"]),
         (&json!("dc1"), &json!("dc1"))
@@ -315,7 +315,7 @@ async fn a_reload_bounds_the_connections_of_one_client() {
     eventually(async || get(agent.http_address(), path).await.status == 429).await;
     drop((first, second));
     eventually(async || get(agent.http_address(), path).await.status == 200).await;
-    // 0 is no bound of its own.
+    // 0 disables the per-client limit.
     limit(0).await;
     assert_eq!(get(agent.http_address(), path).await.status, 200);
     agent.stop().await;
@@ -330,7 +330,7 @@ async fn a_reload_bounds_the_memory_of_the_catalog() {
     };
     bound(1);
     let agent = TestAgent::reading(&directory).await;
-    // What the servers write by themselves enters all the same.
+    // The servers' own writes are exempt from the limit.
     answers(&agent, "consul.service.consul A", "ANSWER: 1").await;
     let register = async |address: &str| {
         let body = json!({"Node": "other", "Address": address}).to_string();
@@ -359,7 +359,7 @@ async fn a_reload_bounds_the_agents_connections_of_one_address() {
         directory.write("limits.json", &text);
         reload(&agent).await;
     };
-    // The one that is closed at once is one too many; the others wait for calls.
+    // A connection over the limit is closed immediately; the others stay open for calls.
     let is_closed = async || {
         let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
         stream.write_all(&[0]).await.unwrap();
@@ -369,7 +369,7 @@ async fn a_reload_bounds_the_agents_connections_of_one_address() {
     let _kept = TcpStream::connect(agent.rpc()).await.unwrap();
     limit(1).await;
     assert!(is_closed().await);
-    // 0 is no bound of its own.
+    // 0 disables the per-client limit.
     limit(0).await;
     assert!(!is_closed().await);
     let itself = json_of(&agent, "/v1/agent/self").await;
@@ -395,7 +395,7 @@ async fn where_few_sockets_may_be_open_one_address_leaves_places_to_others() {
     };
     let expected = Some([Some(288), Some(192)]);
     eventually(async || bounds().await == expected).await;
-    // The lines of the start follow the banner, and HTTP answers before that is printed.
+    // Startup log lines follow the banner, and HTTP responds before the banner is printed.
     let told = "256 of agents and servers, 384 connections over HTTP and 128 over DNS; LimitNOFILE";
     eventually(async || server.log().contains(told)).await;
     server.put("/v1/agent/reload", &Value::Null).await.unwrap();
@@ -448,7 +448,7 @@ async fn programs_of_files_run_where_those_of_others_do_not() {
     agent.stop().await;
 }
 
-/// A service file whose HTTP check is answered by `address`.
+/// Returns a service file whose HTTP check targets `address`.
 fn checked(address: std::net::SocketAddr) -> String {
     TUTORIAL
         .replace(
@@ -463,7 +463,7 @@ fn checked(address: std::net::SocketAddr) -> String {
 async fn dns_follows_the_check_of_a_service_file() {
     let directory = Directory::new();
     let agent = TestAgent::reading(&directory).await;
-    // The agent's own API is a peer that answers: 404 at first, then what the file asks for.
+    // The agent's own API is the check target: first a path that returns 404, then a valid one.
     let address = agent.http_address();
     directory.write("hello.json", &checked(address));
     reload(&agent).await;

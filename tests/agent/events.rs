@@ -1,4 +1,4 @@
-//! Events that users send: what an agent keeps of what its pool tells it, and how it is asked.
+//! User events: which gossiped events an agent retains, and the endpoints that list and fire them.
 
 use serde_json::json;
 
@@ -10,7 +10,7 @@ use crate::support::eventually;
 use crate::support::http::get;
 use crate::support::node::Node;
 
-/// A user event that carries an event whose id ends in `number`, with these fields.
+/// Builds a gossiped user event with these fields and an ID that ends in `number`.
 fn told(number: u8, name: &str, fields: &[(&str, &str)]) -> UserEvent {
     let mut payload = Vec::new();
     let mut writer = Writer::new(&mut payload);
@@ -38,7 +38,7 @@ impl Node {
         assert_eq!(self.tell.send(event).unwrap(), 1);
     }
 
-    /// The names of the events that it lists, once the last of them is `last`.
+    /// Waits until the newest listed event is `last`, and returns the names of all listed events.
     async fn events_until(&self, last: &str) -> Vec<String> {
         let mut names = Vec::new();
         eventually(async || {
@@ -122,7 +122,7 @@ async fn a_read_waits_while_its_index_is_that_of_the_newest_event() {
         (first.json()[0]["Name"].clone(), first.index()),
         (json!("one"), 9)
     );
-    // An event of another name wakes nobody; the index is not in any order.
+    // An event with another name does not wake the query, and indexes are not monotonic.
     let waiting = get(address, "/v1/event/list?name=one&index=9");
     let (second, ()) = tokio::join!(waiting, async {
         node.tell(told(200, "two", &[]));
@@ -133,7 +133,7 @@ async fn a_read_waits_while_its_index_is_that_of_the_newest_event() {
         (second.json()[1]["LTime"].clone(), second.index()),
         (json!(3), 3)
     );
-    // Any other index is answered at once, the same after the wait.
+    // Any other index returns immediately; the current one returns after the timeout.
     let other = node.get("/v1/event/list?index=4000").await;
     assert_eq!(
         (other.json().as_array().unwrap().len(), other.index()),
@@ -178,7 +178,7 @@ async fn bad_events_are_the_fault_of_who_sends_them() {
         let reply = node.put(&format!("/v1/event/fire/dep?{query}"), "").await;
         let expected = format!("Invalid {which} filter: error parsing regexp: ");
         let text = reply.text();
-        // Where the reference's server refuses, with 500, the request is wrong all the same.
+        // Consul's server rejects these with 500, but they are client errors all the same.
         assert!(reply.status == 400 && text.starts_with(&expected), "{text}");
     }
     assert_eq!(node.get("/v1/event/list").await.text(), "[]");
@@ -212,7 +212,7 @@ async fn the_agents_of_a_datacenter_hear_of_each_election() {
     client.stop().await;
 }
 
-/// A new leader may have another state than the old one had.
+/// A new leader's state may differ from the old leader's.
 #[tokio::test]
 async fn an_agent_writes_what_the_catalog_lacks_after_an_election() {
     let agent = TestAgent::settled().await;

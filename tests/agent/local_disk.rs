@@ -1,4 +1,4 @@
-//! What an agent has registered survives its end: client agents in processes of their own.
+//! Local registrations survive a crash, tested on client agents that run as separate processes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::PermissionsExt as _;
@@ -22,7 +22,7 @@ async fn start(program: &Path, directory: &Directory) -> (Running, SocketAddr) {
     (running, http)
 }
 
-/// Ends it as a machine without power would.
+/// Kills the agent without a clean shutdown.
 async fn kill(mut running: Running) {
     running.child.kill().await.unwrap();
 }
@@ -158,7 +158,7 @@ async fn every_registration_that_was_acknowledged_before_a_kill_is_back() {
     kill(agent).await;
 }
 
-/// The status of a PUT; `None` where the agent ends before it has answered.
+/// Sends a PUT and returns its status, or `None` if the agent dies before it responds.
 async fn put_until_killed(http: SocketAddr, path: &str, body: &str) -> Option<u16> {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let mut stream = tokio::net::TcpStream::connect(http).await.ok()?;
@@ -176,7 +176,8 @@ async fn put_until_killed(http: SocketAddr, path: &str, body: &str) -> Option<u1
 #[tokio::test]
 async fn what_the_disk_does_not_take_is_refused_and_changes_nothing() {
     let directory = Directory::new();
-    // A file may not grow beyond 64 KiB, and writing on is an error, not the end.
+    // Limit files to 64 KiB, and ignore SIGXFSZ so that a larger write fails instead of killing the
+    // agent.
     let script = format!(
         "#!/bin/sh\ntrap '' XFSZ\nulimit -f 128\nexec {} \"$@\"\n",
         program().display()
@@ -205,7 +206,7 @@ async fn what_the_disk_does_not_take_is_refused_and_changes_nothing() {
     );
     assert!(taken.len() > 2);
     assert_eq!(names(http).await, taken);
-    // What has room is still taken, and a removal, too.
+    // A registration that fits still succeeds, and so does a deregistration.
     let small = put(http, "/v1/agent/service/register", r#"{"Name": "z"}"#).await;
     assert_eq!(small.status, 200, "{}", small.text());
     let path = format!("/v1/agent/service/deregister/{}", taken[0]);
@@ -240,7 +241,7 @@ async fn a_damaged_entry_keeps_nobody_from_starting() {
 
     let (agent, http) = start(program(), &directory).await;
     assert_eq!(names(http).await, ["one", "three"]);
-    // What could not be read is kept for people to look at.
+    // The unreadable entry is preserved for inspection.
     let damaged = directory.0.join("data/local/registrations.damaged");
     let damaged = std::fs::read_to_string(damaged).unwrap();
     assert!(damaged.contains("tw0"), "{damaged}");
@@ -274,7 +275,7 @@ async fn a_second_agent_on_the_same_directory_does_not_start() {
 
 #[tokio::test]
 async fn who_cannot_have_its_directory_never_becomes_a_member() {
-    // Whoever began with gossip would fail for its port, not for the directory.
+    // If the agent started gossip first, it would fail on this port instead of on the directory.
     let taken = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = format!("-serf-lan-port={}", taken.local_addr().unwrap().port());
     for kind in [&[][..], &["-server", "-bootstrap"]] {
@@ -329,7 +330,7 @@ mod deregistration_at_the_catalog {
             assert_eq!((answer.status, answer.text().trim()), (200, "true"));
             assert_eq!(answer.header("X-Herald-Owner"), Some("n1"), "{body}");
         }
-        // Nobody has these, or nobody is there who could bring them back.
+        // These entries do not exist, or have no agent that could register them again.
         agent
             .register_in_catalog(json!({"Node": "dark", "Address": "10.0.0.9"}))
             .await;

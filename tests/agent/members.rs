@@ -1,4 +1,4 @@
-//! Agents as members: how they find each other, what they keep, and how they go.
+//! Agents as gossip members: joining, state that survives restarts, and leaving.
 
 use std::path::Path;
 
@@ -14,10 +14,10 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, put};
 
-/// A key for gossip, and another.
+/// Two gossip encryption keys.
 const KEYS: [&str; 2] = ["MDEyMzQ1Njc4OWFiY2RlZg==", "ZmVkY2JhOTg3NjU0MzIxMA=="];
 
-/// Names and states that an agent shows, in the order of the names.
+/// Returns the name and status of each member, sorted by name.
 async fn members(agent: &TestAgent, path: &str) -> Vec<String> {
     let shown = get(agent.http_address(), path).await.json();
     let members = shown.as_array().unwrap().iter();
@@ -32,7 +32,7 @@ async fn lan(agent: &TestAgent) -> Vec<String> {
     members(agent, "/v1/agent/members").await
 }
 
-/// An agent in a process of its own: a client agent that keeps joining `agent`.
+/// Starts a client agent process that joins `agent` with `-retry-join`.
 async fn client(agent: &TestAgent, data: &Path, further: &[&str]) -> Running {
     let join = format!("-retry-join={}", agent.lan());
     let arguments = [
@@ -51,7 +51,7 @@ async fn servers_that_join_in_their_datacenter_are_together_between_datacenters_
     let first = TestAgent::start().await;
     let join = format!(r#"{{"start_join": ["{}"]}}"#, first.lan());
     let second = TestAgent::try_named("n2", &join).await.unwrap();
-    // A start that joins is over once it has joined.
+    // With `start_join`, startup completes only after the join.
     assert_eq!(lan(&second).await, ["n1 1", "n2 1"]);
     eventually(async || lan(&first).await == ["n1 1", "n2 1"]).await;
     for agent in [&first, &second] {
@@ -118,7 +118,7 @@ async fn a_client_agent_finds_servers_that_took_the_place_of_all_that_it_knew() 
     let (first, directory) = (TestAgent::start().await, Directory::new());
     let later = std::net::TcpListener::bind("127.0.0.1:0");
     let later = later.unwrap().local_addr().unwrap();
-    // Notices soon that the first one has gone.
+    // Short probe timers, so that the client quickly notices that the first server is gone.
     let timing = r#"{"gossip_lan": {"probe_interval": "100ms", "probe_timeout": "100ms"}}"#;
     let timing = directory.write("timing.json", timing);
     let join = format!("-retry-join={later}");
@@ -157,7 +157,7 @@ async fn a_client_agent_takes_leave_on_a_signal_and_answers_until_it_is_gone() {
     let running = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     signal(running.child.id().unwrap(), "TERM");
-    // Others know that it has left while it still waits for the news to spread.
+    // The other members see the leave while the client is still waiting for it to propagate.
     eventually(async || lan(&agent).await == ["c1 3", "n1 1"]).await;
     assert_eq!(running.ask("consul SOA").await.len(), 1);
     let (code, _, lines) = running.ended().await;
@@ -173,7 +173,8 @@ async fn another_signal_ends_an_agent_that_takes_leave() {
     let mut running = client(&agent, &directory.0, &[]).await;
     eventually(async || lan(&agent).await == ["c1 1", "n1 1"]).await;
     let id = running.child.id().unwrap();
-    // Those that come right after the first belong to it; then one is another.
+    // Signals right after the first count as the same one, so keep sending until one counts as a
+    // second.
     eventually(async || {
         signal(id, "INT");
         running.child.try_wait().unwrap().is_some()
@@ -223,7 +224,7 @@ async fn a_restart_keeps_id_keys_and_members() {
     let first = id(&running);
     assert_eq!(running.end("TERM").await.0, 0);
     eventually(async || lan(&agent).await == ["c1 4", "n1 1"]).await;
-    // Nobody tells it whom to join, and the key that it is given is another than it has.
+    // Restart without a join address, and with a key that differs from the one in its keyring.
     let other = format!("-encrypt={}", KEYS[1]);
     let data = directory.0.to_str().unwrap();
     let arguments = ["-node=c1", "-bind=127.0.0.1", "-data-dir", data];
@@ -274,7 +275,8 @@ async fn an_ipv6_address_of_a_member_stands_in_brackets_on_the_page() {
     agent.stop().await;
 }
 
-/// Consul's agents from 1.10 on wait for changes in a way that herald does not have.
+/// Consul agents from 1.10 on use the streaming backend for blocking queries, which herald does not
+/// implement.
 #[tokio::test]
 async fn a_server_warns_of_agents_that_wait_for_changes_by_a_stream() {
     let mut server = Running::start(program(), &["-dev"]).await;

@@ -1,4 +1,4 @@
-//! Limits on memory, which count bytes and not items.
+//! Memory limits, which count bytes rather than items.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::support::eventually;
 use crate::support::http::{Connection, get, put};
 use crate::support::parts::{Parts, config};
 
-/// Starts an agent whose catalog has no room for a text of this length, and returns such a text.
+/// Starts an agent with a small catalog limit, and returns it with a string that does not fit.
 async fn small_catalog() -> (TestAgent, String) {
     let agent = TestAgent::with(r#"{"limits": {"catalog_octets_max": 30000}}"#).await;
     (agent, "x".repeat(30_000))
@@ -86,7 +86,7 @@ async fn responses_that_nobody_reads_take_bounded_memory() {
     let mut config = config();
     config.max_response_bytes = 2 << 20;
     let parts = Parts::start_with(config, false).await;
-    // More than the buffers of both sockets take.
+    // In total, more than both sockets can buffer.
     let value = "v".repeat(524_288);
     for key in 0..16 {
         put(parts.address, &format!("/v1/kv/{key}"), &value).await;

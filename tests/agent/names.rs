@@ -1,5 +1,5 @@
-//! Who has the name of a node: an agent that comes back elsewhere, another machine in its place, and a
-//! second one that nobody meant to have that name.
+//! Ownership of a node name: an agent that returns at another address, a replacement machine, and
+//! an accidental duplicate.
 
 use serde_json::json;
 
@@ -11,7 +11,7 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::get;
 
-/// A client agent named `c1` at `ip`, which keeps what it has in `data` and runs one service.
+/// Starts a client agent `c1` at `ip`, with `data` as its data directory and one service.
 async fn client(server: &TestAgent, ip: &str, data: &Directory, service: &str) -> Running {
     let services = json!({"services": [{"name": service, "port": 80}]});
     let file = data.write("agent.json", &services.to_string());
@@ -32,7 +32,7 @@ async fn client(server: &TestAgent, ip: &str, data: &Directory, service: &str) -
     Running::start(program(), &arguments).await
 }
 
-/// Waits until the instances of `web` are at `ip` and nowhere else.
+/// Waits until `web` resolves to `ip` only.
 async fn web_is_at(server: &TestAgent, ip: &str) {
     eventually(async || server.ask("web.service.consul A").await.data() == [ip]).await;
 }
@@ -73,7 +73,8 @@ async fn a_second_agent_with_the_name_of_a_living_one_changes_nothing_in_the_cat
         format!("127.0.0.2:{}", first.port("LAN")),
         format!("127.0.0.3:{}", second.port("LAN")),
     ];
-    // The logs of both name both, and the catalog has refused what the second one runs.
+    // Both agents log the conflict with both addresses, and the catalog rejects the second agent's
+    // services.
     let both = ["uses the name c1", &addresses[0], &addresses[1]];
     let refused = ["telling the catalog failed", "is reserved by node"];
     first.lines_with(&[&both]).await;
@@ -85,7 +86,7 @@ async fn a_second_agent_with_the_name_of_a_living_one_changes_nothing_in_the_cat
         names.cloned().collect::<Vec<_>>()
     };
     assert_eq!(services().await, ["web"]);
-    // Nor is its leave taken for that of the first one.
+    // The second agent's leave is not mistaken for the first one's.
     let (code, _, lines) = second.end("TERM").await;
     assert_eq!(code, 0, "{lines:?}");
     assert_eq!(services().await, ["web"]);

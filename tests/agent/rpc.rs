@@ -1,4 +1,4 @@
-//! The port of the agent RPC, as an agent has it: who is told of it, and TLS on it.
+//! The agent RPC port of a running agent: how it is advertised, and TLS on it.
 
 use std::sync::Arc;
 
@@ -16,16 +16,16 @@ use crate::support::agent::{LIMIT, TestAgent};
 use crate::support::front::Authority;
 use crate::support::http::get;
 
-/// First octets of a connection.
+/// The first byte of a connection, which selects the protocol.
 const CALLS: u8 = 0x00;
 const TLS: u8 = 0x03;
 
 /// A call of `Status.Ping`: `{"ServiceMethod": "Status.Ping", "Seq": 7}` and an empty request.
 const PING: &[u8] = b"\x82\xadServiceMethod\xabStatus.Ping\xa3Seq\x07\x80";
-/// Its answer.
+/// The response to that call.
 const PONG: &[u8] = b"\x83\xa5Error\xa0\xa3Seq\x07\xadServiceMethod\xabStatus.Ping\x80";
 
-/// What comes back after `Status.Ping`: nothing if the connection is closed.
+/// Calls `Status.Ping` and returns the response, which is empty if the connection is closed.
 async fn ping(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Vec<u8> {
     let talk = async {
         let mut answer = vec![0; PONG.len()];
@@ -38,7 +38,8 @@ async fn ping(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Vec<u8> {
     answer.expect("an answer or an end").unwrap_or_default()
 }
 
-/// The same inside TLS, for a client that trusts `authority` and shows the certificate `own`.
+/// Pings over TLS as a client that trusts `authority` and presents the named client certificate, if
+/// any.
 async fn ping_over_tls(agent: &TestAgent, authority: &Authority, own: Option<&str>) -> Vec<u8> {
     let read = |name: &str| CertificateDer::from_pem_file(authority.path(name)).unwrap();
     let mut roots = RootCertStore::empty();
@@ -66,7 +67,7 @@ async fn ping_over_tls(agent: &TestAgent, authority: &Authority, own: Option<&st
     }
 }
 
-/// A server with a certificate of `authority`, and more settings.
+/// Starts a server with a certificate from `authority` and extra settings.
 async fn server(authority: &Authority, more: Value) -> TestAgent {
     authority.sign("server.dc1.consul");
     let mut content = json!({
@@ -122,7 +123,7 @@ async fn a_server_with_a_certificate_takes_tls_and_the_clear() {
     assert_eq!(ping_over_tls(&agent, &authority, None).await, PONG);
     let mut stream = TcpStream::connect(agent.rpc()).await.unwrap();
     assert_eq!(ping(&mut stream).await, PONG);
-    // Without authorities of its own it does not call agents to TLS, as in the reference.
+    // As in Consul, a server without a CA does not advertise TLS to agents.
     assert!(
         members(&agent.http).await[0]["Tags"]
             .get("use_tls")

@@ -1,4 +1,4 @@
-//! What an agent shows of itself: figures, its log as it is written, its machine.
+//! An agent's telemetry: metrics, the log stream, and host information.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -28,7 +28,8 @@ impl TestAgent {
         get(self.http_address(), path).await
     }
 
-    /// Waits until the figures have all these lines; the ones of an answer come after it is sent.
+    /// Waits until the metrics contain all of these lines. A request's metrics are updated after
+    /// its response is sent.
     async fn shows(&self, lines: &[&str]) {
         let mut text = String::new();
         let found = tokio::time::timeout(Duration::from_secs(10), async {
@@ -93,7 +94,7 @@ mod figures {
     async fn the_catalog_and_its_checks_are_gauges() {
         let agent = TestAgent::start().await;
         agent.register_web().await;
-        // The agent's own node with its health, the server's service, and `web`.
+        // The agent's own node and its health check, the `consul` service, and `web`.
         agent
             .shows(&[
                 "herald_catalog_nodes 1.0",
@@ -201,13 +202,13 @@ mod figures {
         agent.stop().await;
     }
 
-    /// Fails on what a strict reader refuses: samples without their family, a family or series that
-    /// is there twice, buckets that do not add up.
+    /// Panics on what a strict parser rejects: samples without a family, duplicate families or
+    /// series, and inconsistent buckets.
     fn check_format(text: &str) {
         let (mut families, mut series) = (BTreeSet::new(), BTreeSet::new());
         let (mut family, mut kind) = ("", "");
-        // Of the histogram in hand: all it counts, what its last bucket counts, and whether that
-        // was the bucket for all.
+        // State of the current histogram: its total count, the count of its last bucket, and
+        // whether that was the `+Inf` bucket.
         let (mut count, mut bucket) = (0.0, (0.0, true));
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
@@ -286,10 +287,10 @@ mod figures {
 mod monitor {
     use super::*;
 
-    /// Longest wait for something to come.
+    /// Timeout of each read from the stream.
     const PATIENCE: Duration = Duration::from_secs(20);
 
-    /// An answer without an end.
+    /// A streaming response.
     struct Stream {
         stream: TcpStream,
         text: String,
@@ -303,7 +304,8 @@ mod monitor {
         async fn open_from(source: [u8; 4], address: SocketAddr, query: &str) -> Self {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind((source, 0).into()).unwrap();
-            // What it does not read shall not vanish in the system's buffers.
+            // Keep the receive buffer small, so that the kernel does not absorb what a slow client
+            // leaves unread.
             socket.set_recv_buffer_size(16_384).unwrap();
             let mut stream = socket.connect(address).await.unwrap();
             let request = format!(
@@ -315,7 +317,7 @@ mod monitor {
             Self { stream, text }
         }
 
-        /// Whether more came.
+        /// Reads more data, and returns false at EOF.
         async fn more(&mut self) -> bool {
             let mut octets = vec![0; 65_536];
             let read = tokio::time::timeout(PATIENCE, self.stream.read(&mut octets)).await;
@@ -324,18 +326,19 @@ mod monitor {
             length > 0
         }
 
-        /// Reads until `text` has come.
+        /// Reads until `text` has arrived.
         async fn until(&mut self, text: &str) -> &str {
             let mut seen = 0;
             while !self.text[seen..].contains(text) {
-                // All of it is ASCII. Long streams are not searched again from their begin.
+                // The stream is ASCII, so any offset is a char boundary. Avoid rescanning long
+                // streams from the start.
                 seen = self.text.len().saturating_sub(text.len());
                 assert!(self.more().await, "it ended with {:?}", self.text);
             }
             &self.text
         }
 
-        /// Reads what comes to the end.
+        /// Reads until EOF.
         async fn rest(mut self) -> String {
             while self.more().await {}
             self.text
@@ -360,10 +363,10 @@ mod monitor {
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
         let head = head.to_ascii_lowercase();
         assert!(head.contains("content-type: text/plain; charset=utf-8\r\n"));
-        // Compressed, a line would wait for the next ones.
+        // With compression, a line would be buffered until more lines follow.
         assert!(!head.contains("content-encoding"), "{head}");
         say(&parts, "first");
-        // Without the blanks that stand before the lines of the agent's own log.
+        // Streamed lines lack the indentation of the agent's own log.
         let line = "\n1970-01-01T00:00:00.000Z [INFO]  test: first\n";
         stream.until(line).await;
     }
@@ -390,7 +393,8 @@ mod monitor {
         let mut quick = Stream::open(parts.address, "").await;
         quick.until("\r\n\r\n").await;
         let long = "x".repeat(200_000);
-        // More than the sockets' buffers take. Each is written before the next one, here.
+        // More than the sockets can buffer. The fast client reads each line before the next is
+        // published.
         for number in 0..100 {
             say(&parts, &format!("{number} {long}"));
             quick.until(&format!("test: {number} ")).await;
@@ -432,7 +436,7 @@ mod monitor {
                 stream.until("200 OK").await;
                 streams.push(stream);
             }
-            // One address does not get the places of others.
+            // One address cannot take the slots of the others.
             let mut more = Stream::open_from(source, parts.address, "").await;
             more.until("429 Too Many Requests").await;
         }
@@ -474,7 +478,7 @@ mod monitor {
         let line = "[WARN]  local: the service's name is no host name";
         info.until(line).await;
         trace.until(line).await;
-        // A connection that says nothing useful is only worth a trace.
+        // A connection that sends garbage is only logged at trace level.
         let mut runt = Connection::open(local(dns)).await;
         runt.send(&[0, 1, 0]).await;
         trace.until("[TRACE] dns: DNS connection closed").await;

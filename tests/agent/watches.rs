@@ -1,4 +1,4 @@
-//! The watches of an agent's configuration.
+//! Watches defined in an agent's configuration.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,13 +13,13 @@ use crate::support::eventually;
 use crate::support::http::get;
 use crate::support::peers::{Identity, Peer, answer};
 
-/// Gives `watch` a handler that appends its input to the file `name`.
+/// Adds a handler to `watch` that appends its input to the file `name`.
 fn recorded(mut watch: Value, directory: &Directory, name: &str) -> Value {
     watch["args"] = json!(["sh", "-c", "cat >>$0", directory.0.join(name)]);
     watch
 }
 
-/// Waits until the handler of the file `name` has run `count` times, and gives its inputs.
+/// Waits until the handler that writes to `name` has run `count` times, and returns its inputs.
 async fn runs(directory: &Directory, name: &str, count: usize) -> Vec<Value> {
     eventually(async || directory.lines(name).len() >= count).await;
     let lines = directory.lines(name);
@@ -114,7 +114,7 @@ async fn a_reload_keeps_unchanged_watches_and_replays_nothing() {
     let directory = Directory::new();
     let event =
         |name: &str, file| recorded(json!({"type": "event", "name": name}), &directory, file);
-    // Each file may have one watch, and none hides another.
+    // Watches from different files are merged, not overridden.
     let define =
         |file, watch: Value| directory.write(file, &json!({"watches": [watch]}).to_string());
     define("a.json", event("deploy", "kept"));

@@ -1,4 +1,5 @@
-//! Gossip: a probe costs no allocation, and what is hostile none beyond its own length.
+//! Gossip allocations: a probe does not allocate, and hostile input allocates in proportion to its
+//! length.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -22,7 +23,7 @@ use herald_gossip::wire::{
 
 use super::ALLOCATOR;
 
-/// Packets before the count starts, and while it runs.
+/// Numbers of warm-up packets and of measured packets.
 const WARM: usize = 10;
 const COUNTED: usize = 1_000;
 
@@ -41,7 +42,7 @@ fn measure(run: impl FnOnce()) -> Stats {
     region.change()
 }
 
-/// A node that is asked whether it lives, and says so.
+/// Covers a node that receives a ping and acknowledges it.
 pub(super) fn an_answer_to_a_ping_costs_no_allocation() {
     let address = |last| SocketAddr::from(([127, 0, 0, last], 8301));
     let own = Own {
@@ -78,13 +79,13 @@ pub(super) fn an_answer_to_a_ping_costs_no_allocation() {
         actions.packets().count()
     };
     hear(alive, 1);
-    // At first the answers also carry what there is to tell.
+    // The first acks also piggyback pending broadcasts.
     assert_eq!(hear(ping, 100), 1);
     let stats = measure(|| assert_eq!(hear(ping, COUNTED), 1));
     assert_eq!(stats.allocations + stats.reallocations, 0, "{stats:?}");
 }
 
-/// Seals and opens what a probe sends, and a packet that is long enough to be compressed.
+/// Seals and opens the packets of a probe, and a packet long enough to be compressed.
 pub(super) fn a_probe_costs_no_allocation() {
     let address = "127.0.0.9:8301".parse().unwrap();
     let ping = Message::Ping(Ping {
@@ -134,7 +135,7 @@ pub(super) fn a_probe_costs_no_allocation() {
     }
 }
 
-/// Each hostile vector that is to be rejected, after the codec of the pool has been made.
+/// Measures each hostile vector that must be rejected, excluding the setup of the pool's codec.
 pub(super) fn hostile_input_allocates_little() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors/gossip/hostile.json");
     let vectors: Vec<Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
@@ -172,7 +173,7 @@ pub(super) fn hostile_input_allocates_little() {
     assert!(rejected > 20, "{rejected}");
 }
 
-/// A number that announces much reserves nothing: what is made grows with what is there.
+/// A large announced length reserves nothing: buffers grow only with the data received.
 pub(super) fn an_announced_push_pull_reserves_nothing() {
     let mut header = vec![6, 0x83, 0xa5];
     header.extend_from_slice(b"Nodes\xcd\x03\xe8\xacUserStateLen\xcd\xff\xff");
@@ -185,7 +186,7 @@ pub(super) fn an_announced_push_pull_reserves_nothing() {
     assert!(change.bytes_allocated < 1_000, "{}", change.bytes_allocated);
 }
 
-/// Parts of one compound, so that the buffers of layers within each other are used as well.
+/// Uses a compound message, so that the buffers of nested layers are exercised too.
 pub(super) fn a_compound_costs_no_allocation() {
     let mut nack = Vec::new();
     Message::Nack { sequence: 1 }.encode(&mut nack);

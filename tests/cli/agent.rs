@@ -92,7 +92,7 @@ async fn a_configuration_whose_zones_no_agent_could_serve_is_not_valid() {
         "{}",
         refused.err
     );
-    // An agent says the same.
+    // Starting an agent fails with the same error.
     let ports = [
         "-dns-port=0",
         "-serf-lan-port=0",
@@ -110,7 +110,7 @@ async fn a_configuration_whose_zones_no_agent_could_serve_is_not_valid() {
     let good = "$TTL 60\n@ IN SOA ns h 1 2 3 4 5\n@ IN NS ns\nns IN A 192.0.2.1\n";
     std::fs::write(&zone, good).unwrap();
     validate().await.is(0, valid, "");
-    // Where DNS is off, nobody reads them.
+    // With DNS off, the zones are not read.
     std::fs::write(&zone, "nonsense").unwrap();
     configuration(0);
     validate().await.is(0, valid, "");
@@ -158,8 +158,8 @@ async fn what_an_agent_would_not_start_with_is_not_valid() {
     assert!(!data.exists(), "it writes nothing");
 }
 
-/// Each line of the second file is a complaint about the first, which has every key of the
-/// reference; a feature that comes takes its lines away.
+/// `config_all_keys.json` sets every Consul key, and `config_all_keys.unsupported` lists the
+/// expected errors. Remove a feature's lines when it is implemented.
 #[tokio::test]
 async fn every_key_that_is_not_supported_yet_is_named() {
     let vectors = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors");
@@ -239,7 +239,7 @@ async fn an_agent_that_cannot_start_says_why() {
     agent.stop().await;
 }
 
-/// An agent in a process of its own, whose banner has been read.
+/// An agent running as a child process, whose banner has been read.
 pub(crate) struct Running {
     pub(crate) child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -251,7 +251,7 @@ impl Running {
         Self::start_where(program, arguments, &[]).await
     }
 
-    /// The same with variables.
+    /// Like `start`, with environment variables.
     pub(crate) async fn start_where(
         program: &Path,
         arguments: &[&str],
@@ -262,9 +262,9 @@ impl Running {
         Self::start_by(command, arguments).await
     }
 
-    /// Starts an agent with `command`, which ends in the word `agent`.
+    /// Starts an agent with `command`, whose last argument must be `agent`.
     pub(crate) async fn start_by(mut command: tokio::process::Command, arguments: &[&str]) -> Self {
-        // What a test gives comes last and wins.
+        // The test's arguments come last, so that they override these.
         command
             .args(["-dns-port=0", "-http-port=0", "-node=n1"])
             .args(["-serf-lan-port=0", "-serf-wan-port=0", "-server-port=0"])
@@ -294,12 +294,12 @@ impl Running {
         }
     }
 
-    /// Ports of HTTP and DNS, as the banner gives them.
+    /// Returns the HTTP and DNS ports from the banner.
     pub(crate) fn ports(&self) -> (u16, u16) {
         (self.port("HTTP"), self.port("DNS"))
     }
 
-    /// The port that the banner gives for an interface or a pool.
+    /// Returns the banner's port for an interface or a pool.
     pub(crate) fn port(&self, name: &str) -> u16 {
         let name = format!("{name}: ");
         let mut given = self.banner.iter().filter_map(|line| {
@@ -309,7 +309,7 @@ impl Running {
         given.next().unwrap()
     }
 
-    /// The answer to a question, as sorted texts.
+    /// Sends a DNS query and returns the sorted record data.
     pub(crate) async fn ask(&self, question: &str) -> Vec<String> {
         let server = SocketAddr::from((Ipv4Addr::LOCALHOST, self.ports().1));
         let question: Question = question.parse().unwrap();
@@ -317,7 +317,7 @@ impl Running {
         answer.unwrap().data()
     }
 
-    /// Reads until a line has all of `parts`.
+    /// Reads the log until a line contains all of `parts`.
     pub(crate) async fn line_with(&mut self, parts: &[&str]) {
         let mut seen = Vec::new();
         let read = async {
@@ -333,8 +333,8 @@ impl Running {
         assert!(found == Ok(true), "no line has {parts:?}: {seen:?}");
     }
 
-    /// Reads until each of `all` has had a line with all of its parts, in any order; those of the
-    /// start count too.
+    /// Reads the log until each entry of `all` has matched a line, in any order. Startup lines
+    /// count too.
     pub(crate) async fn lines_with(&mut self, all: &[&[&str]]) {
         let mut missing = all.to_vec();
         let mut seen = self.banner.clone();
@@ -355,14 +355,15 @@ impl Running {
         assert!(found.is_ok(), "no line has {missing:?}: {seen:?}");
     }
 
-    /// Sends a signal and returns the exit code, the time until then, and the lines since the
-    /// start.
+    /// Sends a signal, and returns the exit code, the time until the exit, and the lines logged
+    /// after the banner.
     pub(crate) async fn end(self, name: &str) -> (i32, Duration, Vec<String>) {
         signal(self.child.id().unwrap(), name);
         self.ended().await
     }
 
-    /// Waits for its end, and returns the same.
+    /// Waits for the agent to exit, and returns its exit code, the time waited, and its remaining
+    /// log lines.
     pub(crate) async fn ended(mut self) -> (i32, Duration, Vec<String>) {
         let started = herald_base::clock::monotonic();
         let status = tokio::time::timeout(LIMIT, self.child.wait()).await;
@@ -510,10 +511,10 @@ async fn pieces_of_configuration_stand_on_the_command_line() {
     );
 }
 
-/// Longest time from a signal to the end of an agent.
+/// Maximum time from a signal to the agent's exit.
 const END_MAX: Duration = Duration::from_secs(2);
 
-/// Agents started for one measurement: a busy machine may delay one of them, not all.
+/// Number of agents started per measurement: a busy machine may delay one, but not all.
 const ATTEMPTS: usize = 3;
 
 #[tokio::test]
@@ -577,7 +578,7 @@ async fn a_hangup_reloads_and_does_not_end_an_agent() {
     directory.write("a.json", r#"{"log_level": "error", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent.line_with(&["[INFO]  agent: ", "hangup"]).await;
-    // The log itself is quieter after this; what follows is the last that INFO lets through.
+    // The reload has lowered the log level, so the line above was the last one at INFO.
     directory.write("a.json", r#"{"log_level": "warn", "datacenter": "other"}"#);
     signal(id, "HUP");
     agent
@@ -594,7 +595,7 @@ async fn a_hangup_reloads_and_does_not_end_an_agent() {
         .await;
     let (code, _, lines) = agent.end("TERM").await;
     assert_eq!(code, 0);
-    // Not even the last line of an agent is logged at this level.
+    // At this level, not even the agent's exit line is logged.
     assert!(
         !lines.iter().any(|line| line.contains("[INFO]")),
         "{lines:?}"
@@ -729,7 +730,7 @@ async fn a_server_whose_name_cannot_be_that_of_a_name_server_says_so() {
             "{:?}",
             agent.banner
         );
-        // Once it answers for itself, it also would as a name server.
+        // Once the server resolves its own service, it would also be listed as a name server.
         eventually(async || !agent.ask("consul.service.consul A").await.is_empty()).await;
         assert_eq!(agent.ask("consul NS").await.is_empty(), warned, "{name}");
         agent.end("TERM").await;

@@ -1,4 +1,4 @@
-//! Child programs: their process groups, signals, pipes and terminal.
+//! Child processes: their process groups, signals, pipes and terminal.
 
 use std::process::Stdio;
 
@@ -14,16 +14,17 @@ use super::{LIMIT, ask, command, finish, herald, program, signal};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-/// The commands that run a script in the foreground, without that script.
+/// Command prefixes that run a script in the foreground.
 const LOCK: &str = "$HERALD lock p";
 const WATCH: &str = "$HERALD watch -type=key -key=k";
 const CONTAINER: &str = "$HERALD container sh -c";
 
-/// Asks for a password as `sudo` and `ssh` do. The failure at its end also ends a watch.
+/// A script that prompts for a password, as `sudo` and `ssh` do. Its final failure also stops a
+/// watch.
 const PROMPT: &str = "stty -echo </dev/tty; echo asking; read word </dev/tty; stty echo </dev/tty; \
                       echo got $word; exit 1";
 
-/// A shell script in which `$HERALD` is the program and `$SCRIPT` a further script.
+/// A running shell script, in which `$HERALD` is the program and `$SCRIPT` is another script.
 struct Shell {
     child: Child,
     output: String,
@@ -34,7 +35,7 @@ impl Shell {
         Self::start_by(["sh", "-c", line], agent, script)
     }
 
-    /// Starts it on a terminal of its own, which gets the input as typed keys.
+    /// Starts the script on its own terminal, which receives the input as keystrokes.
     fn on_terminal(agent: &TestAgent, line: &str, script: &str) -> Self {
         Self::start_by(["script", "-qec", line, "/dev/null"], agent, script)
     }
@@ -80,7 +81,7 @@ impl Shell {
         signal(self.child.id().unwrap(), name);
     }
 
-    /// Waits until every process that has the output has ended, and returns all of it.
+    /// Waits until every process that holds stdout has exited, and returns all output.
     async fn finish(mut self) -> String {
         let rest = self
             .child
@@ -99,7 +100,8 @@ impl Shell {
 #[tokio::test]
 async fn a_daemon_of_a_handler_a_check_or_exec_can_write_even_after_the_agent_has_stopped() {
     let directory = Directory::new();
-    // For each file that the test creates, the daemon writes more than a pipe holds. It ends with the directory.
+    // For each file that the test creates, the daemon writes more than a pipe holds. It exits when
+    // the directory is removed.
     let daemon = r#"cd "$(dirname "$0")"; for step in running stopped; do
         until [ -e $step ]; do [ -e "$0" ] || exit; sleep 0.05; done
         head -c 200000 /dev/zero && echo $step >>$1; done"#;
@@ -169,7 +171,7 @@ async fn no_worker_outlives_a_watch_or_container_that_a_signal_ends() {
             let line = format!("exec {runner} \"$SCRIPT\"");
             let mut shell = Shell::start(&agent, &line, "sleep 60 & echo ready; wait");
             shell.expect("ready\n").await;
-            // The second child is the shell that waits for the command's death.
+            // The second child is the watchdog shell that waits for the command to die.
             let children = format!("/proc/{0}/task/{0}/children", shell.child.id().unwrap());
             let count = || {
                 std::fs::read_to_string(&children)
@@ -289,7 +291,7 @@ async fn a_handler_that_asks_at_the_terminal_of_its_agent_fails_at_once() {
     let config = json!({"watches": [{"type": "nodes", "args": ["sh", "-c", PROMPT]}],
         "ports": {"dns": -1, "http": -1, "serf_lan": 0, "serf_wan": 0, "server": 0}});
     let config = directory.write("agent.json", &config.to_string());
-    // A hangup only reloads an agent, so `timeout` ends it if the test fails.
+    // SIGHUP only reloads an agent, so `timeout` stops it if the test fails.
     let line = format!(
         "exec timeout --foreground 40 $HERALD agent -dev -config-file {}",
         config.display()

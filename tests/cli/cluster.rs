@@ -1,13 +1,14 @@
-//! Commands about the members of a cluster: what they ask for, what they print.
+//! Cluster membership commands: the requests they send and the output they print.
 
 use super::{Finished, herald};
 use crate::support::script::{Script, status};
 
-/// Runs `arguments` against something that gives these answers; also what it was asked.
+/// Runs a command against a server with these scripted responses. Also returns the request lines it
+/// received.
 async fn against(answers: &[String], arguments: &[&str]) -> (Finished, Vec<String>) {
     let mut script = Script::start(answers.to_vec()).await;
     let address = format!("-http-addr={}", script.address);
-    // Flags end at the first argument that is none.
+    // Flag parsing stops at the first positional argument.
     let (command, rest) = arguments.split_first().unwrap();
     let finished = herald(&[&[*command, &address], rest].concat()).await;
     let mut requests = Vec::new();
@@ -54,7 +55,7 @@ p1      10.0.0.1:8301   alive   build=1.8.7:herald,dc=dc1,id=i1,impl=herald/9.9.
 a-serf  [fd00::5]:7946  alive   build=7,dc=x,role=web,segment=<default>
 ";
     finished.is(0, table, "");
-    // Without a WAN pool there is no list at all.
+    // Without a WAN pool, the API returns `null`.
     let (finished, requests) = against(&[ok("null")], &["members", "-wan"]).await;
     finished.is(2, "", "");
     assert_eq!(requests, ["GET /v1/agent/members?segment=_all&wan=1"]);

@@ -1,4 +1,4 @@
-//! Whom commands ask, how, and as whom.
+//! How commands connect to an agent: address, TLS and credentials.
 
 use std::net::SocketAddr;
 
@@ -9,7 +9,7 @@ use crate::support::agent::TestAgent;
 use crate::support::front::{Authority, Front};
 use crate::support::script::{Script, status};
 
-/// What `members` prints about a test agent.
+/// Returns the expected output of `members` for a test agent.
 fn members(agent: &TestAgent) -> String {
     let address = agent.lan().to_string();
     format!(
@@ -21,7 +21,7 @@ fn members(agent: &TestAgent) -> String {
     )
 }
 
-/// An agent behind TLS with a certificate for `name`.
+/// Starts an agent behind a TLS proxy with a certificate for `name`.
 async fn behind_tls(name: &str, clients: Option<&Authority>) -> (TestAgent, Authority, Front) {
     let (agent, authority) = (TestAgent::start().await, Authority::new());
     let front = Front::tls(agent.http_address(), &authority, name, clients).await;
@@ -240,7 +240,7 @@ async fn who_asks_is_said_in_headers() {
 #[tokio::test]
 async fn the_rpc_address_of_old_guides_leads_to_the_http_interface() {
     let agent = TestAgent::start().await;
-    // The port is given, so the address is this process's own.
+    // The port is fixed, so use an address that is unique to this process.
     let [.., high, low] = std::process::id().to_be_bytes();
     let host = std::net::Ipv4Addr::new(127, 84, high, low.clamp(1, 254));
     let listen = SocketAddr::from((host, 8500));
@@ -253,7 +253,7 @@ async fn the_rpc_address_of_old_guides_leads_to_the_http_interface() {
     herald(&["members", &flag])
         .await
         .is(0, &members(&agent), &notice);
-    // The flag stands above the variable.
+    // The flag overrides the environment variable.
     let finished = ask(&agent, &format!("catalog datacenters {flag}")).await;
     finished.is(0, "dc1\n", &notice);
     let both = "Either -http-addr or -rpc-addr says whom to ask, not both.\n";

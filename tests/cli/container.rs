@@ -1,4 +1,5 @@
-//! The entry point of the image, without an engine. `tests/shipping/containers` runs it in Docker.
+//! The container image's entry point, run without a container engine. The end-to-end tests run it
+//! in Docker.
 
 use herald_testkit::Directory;
 
@@ -27,7 +28,7 @@ async fn an_agent_gets_directories_local_config_and_signals() {
     agent.line_with(&["signal=hangup"]).await;
     assert_eq!(agent.end("TERM").await.0, 0);
 
-    // The variable wins over files, and flags win over it.
+    // The variable overrides files, and flags override the variable.
     assert!(
         members.out.contains("\nn1 ") && members.out.contains(" local "),
         "{members:?}"

@@ -1,4 +1,4 @@
-//! `herald services drain` at one agent. `cluster::drain` has several servers.
+//! `herald services drain` on a single agent. The cluster tests cover several servers.
 
 use serde_json::json;
 

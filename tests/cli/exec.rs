@@ -26,7 +26,7 @@ fn exec(agent: &TestAgent, arguments: &[&str]) -> Command {
     command(program(), &[&["exec", &address], arguments].concat())
 }
 
-/// The whole output of a run on `n1` alone.
+/// Returns the expected output of a run on `n1` alone.
 fn shown(lines: &[&str], code: i32) -> String {
     let lines = lines.iter().flat_map(|line| ["    n1: ", line, "\n"]);
     let lines: String = lines.collect();
@@ -108,7 +108,7 @@ async fn an_interruption_ends_the_command_on_the_agents() {
     signal(child.id().unwrap(), "INT");
     Finished::from(child.wait_with_output().await.unwrap()).is(1, "", "Interrupted\n");
     let process = Path::new("/proc").join(&directory.lines("pid")[0]);
-    // Without an executable it has ended, though nobody may have reaped it yet.
+    // A process without `exe` has exited, even if it has not been reaped yet.
     eventually(async || !process.join("exe").exists()).await;
     nothing_is_left(&agent).await;
     agent.stop().await;

@@ -1,4 +1,4 @@
-//! `herald forward-config`. `tests/shipping/resolvers` gives its output to the real resolvers.
+//! `herald forward-config`. The end-to-end tests feed its output to real resolvers.
 
 use std::net::TcpListener;
 
@@ -12,7 +12,7 @@ async fn forward_config(arguments: &str) -> Finished {
     herald(&line.split_whitespace().collect::<Vec<_>>()).await
 }
 
-/// Gives the printed lines that are no comments.
+/// Returns the printed lines that are not comments.
 #[track_caller]
 fn settings(finished: &Finished) -> Vec<&str> {
     assert_eq!((finished.code, finished.err.as_str()), (0, ""));

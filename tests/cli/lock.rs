@@ -23,12 +23,12 @@ use crate::support::http::get;
 
 pub(crate) const TIMED_OUT: &str = "Shutdown triggered or timeout during lock acquisition\n";
 const TERMINATED: &str = "Error running handler: signal: terminated\n";
-/// A script that runs until its input ends.
+/// A script that runs until its stdin is closed.
 pub(crate) const HOLD: &str = "echo held; cat";
-/// A script with a second process in its group. The output stays open until both have ended.
+/// A script with a second process in its group. Stdout stays open until both have exited.
 const LINGER: &str = "sleep 60 & echo held; wait";
 
-/// Makes the command `lock` of `program`, for the prefix `p`.
+/// Builds a `lock` command for the prefix `p`.
 pub(crate) fn lock(program: &Path, agent: SocketAddr, flags: &str, script: &str) -> Command {
     let mut command = command(program, &["lock", &format!("-http-addr={agent}")]);
     command.args(flags.split_whitespace()).args(["p", script]);
@@ -36,7 +36,7 @@ pub(crate) fn lock(program: &Path, agent: SocketAddr, flags: &str, script: &str)
     command
 }
 
-/// A command `lock` that runs in the background.
+/// A `lock` command that runs in the background.
 pub(crate) struct Contender(Child);
 
 impl Contender {
@@ -46,16 +46,17 @@ impl Contender {
         Self(command.stderr(Stdio::piped()).spawn().unwrap())
     }
 
-    /// Waits until it prints `line`.
+    /// Waits until the command prints `line`.
     pub(crate) async fn says(mut self, line: &str) -> Self {
-        // One octet at a time, so that later lines stay in the pipe.
+        // Read one byte at a time, so that later lines stay in the pipe.
         let mut lines = BufReader::with_capacity(1, self.0.stdout.as_mut().unwrap()).lines();
         let said = async { while lines.next_line().await.unwrap().expect(line) != line {} };
         timeout(LIMIT, said).await.expect(line);
         self
     }
 
-    /// Closes its input, and waits for its end and for that of every process that has its output.
+    /// Closes stdin, and waits until the command and every process that holds its stdout have
+    /// exited.
     pub(crate) async fn finish(self) -> Finished {
         let output = timeout(LIMIT, self.0.wait_with_output()).await;
         output.expect("all of it ends in time").unwrap().into()
@@ -86,7 +87,7 @@ async fn destroy(agent: &TestAgent, name: &str) {
     agent.put(&path, Value::Null).await;
 }
 
-/// Asserts that no key and no session is left, and stops the agent.
+/// Asserts that no key or session is left, and stops the agent.
 async fn stop_clean(agent: TestAgent) {
     ask(&agent, "kv get -recurse").await.is(0, "", "");
     assert_eq!(json!(sessions(&agent).await), json!([]));
@@ -107,7 +108,7 @@ async fn a_program_runs_under_the_lock_and_nothing_is_left() {
         let finished = run(&agent, flags, "echo $CONSUL_LOCK_HELD").await;
         finished.is(0, &text, "");
     }
-    // However short the timeout, a free lock is taken.
+    // A free lock is acquired however short the timeout is.
     for flags in ["-timeout=1ns", "-timeout=1ns -n=2"] {
         run(&agent, flags, "echo x").await.is(0, "x\n", "");
     }
@@ -269,7 +270,7 @@ async fn a_process_that_ignores_sigterm_is_killed_before_the_lock_is_released() 
 async fn the_program_does_not_outlive_a_killed_command() {
     let agent = TestAgent::settled().await;
     let holder = holder(agent.http_address(), "", LINGER).await;
-    // Its second child is the shell that waits for its death.
+    // Its second child is the watchdog shell that waits for it to die.
     let id = holder.0.id().unwrap();
     let children = format!("/proc/{id}/task/{id}/children");
     let count = || {
@@ -294,7 +295,7 @@ async fn an_unreachable_agent_costs_the_lock_once_the_retries_are_used_up() {
     let finished = holder.finish().await;
     let lines: Vec<&str> = finished.err.split_inclusive('\n').collect();
     assert_eq!((finished.code, lines.len()), (1, 3), "{finished:?}");
-    // The long poll was cut; only its retry finds the port closed.
+    // The blocking query was interrupted; only its retry finds the port closed.
     assert!(lines[0].starts_with("Lock lost: ") && lines[0].ends_with("connection refused\n"));
     assert_eq!(lines[1], TERMINATED);
     assert!(lines[2].starts_with("Lock release failed: "));
@@ -319,7 +320,7 @@ async fn renewals_keep_a_session_until_it_ends_or_its_agent_is_unreachable_for_a
     let outlive = async {
         let Err(loss) = cut_off.keep_alive(&orphan).await;
         assert!(matches!(loss, SessionLoss::Expired(_, Some(_))), "{loss}");
-        // The holder gives up while the servers still count its session.
+        // The holder gives up while the session still exists on the servers.
         assert_eq!(sessions(&agent).await.len(), 3);
         eventually(async || sessions(&agent).await.len() == 1).await;
         assert_eq!(sessions(&agent).await[0]["ID"], kept.id);

@@ -153,7 +153,7 @@ async fn a_lone_agent_leaves_without_waiting_for_others() {
             .status,
         200
     );
-    // Each of the two pools would wait 3 s for the news to spread.
+    // Each of the two pools would otherwise wait 3 s for the leave to propagate.
     assert!(start.elapsed().as_secs() < 3, "{:?}", start.elapsed());
     assert_eq!(agent.ended().await.0, 0);
 }

@@ -1,4 +1,4 @@
-//! The program as people and scripts call it: what it prints and how it exits.
+//! The command line as people and scripts use it: its output and exit codes.
 
 pub(crate) mod agent;
 mod children;
@@ -28,7 +28,7 @@ use tokio::process::Command;
 
 use crate::support::agent::TestAgent;
 
-/// Longest life of a program that a test starts.
+/// Maximum run time of a program that a test starts.
 pub(crate) const LIMIT: Duration = Duration::from_secs(30);
 
 pub(crate) fn command(program: &Path, arguments: &[&str]) -> Command {
@@ -37,7 +37,7 @@ pub(crate) fn command(program: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// What a finished program left.
+/// The exit code and output of a finished program.
 #[derive(Debug)]
 pub(crate) struct Finished {
     pub(crate) code: i32,
@@ -60,12 +60,12 @@ pub(crate) async fn finish(mut command: Command) -> Finished {
     output.expect("the program ends in time").unwrap().into()
 }
 
-/// Runs the program to its end.
+/// Runs `herald` to completion.
 pub(crate) async fn herald(arguments: &[&str]) -> Finished {
     finish(command(program(), arguments)).await
 }
 
-/// Runs a client command with these variables set.
+/// Runs a client command with these environment variables.
 pub(crate) async fn herald_with(variables: &[(&str, &str)], arguments: &[&str]) -> Finished {
     let mut command = command(program(), arguments);
     command.envs(variables.iter().copied());
@@ -73,7 +73,7 @@ pub(crate) async fn herald_with(variables: &[(&str, &str)], arguments: &[&str]) 
 }
 
 impl Finished {
-    /// Asserts exit code and everything printed.
+    /// Asserts the exit code, stdout and stderr.
     #[track_caller]
     pub(crate) fn is(&self, code: i32, out: &str, err: &str) {
         let have = (self.code, self.out.as_str(), self.err.as_str());

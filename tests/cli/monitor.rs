@@ -1,4 +1,4 @@
-//! `herald monitor`, against an agent, and against servers that do what no agent does on demand.
+//! `herald monitor`, against a real agent and against scripted servers.
 
 use std::process::Stdio;
 
@@ -18,7 +18,8 @@ fn chunk(line: &str) -> String {
     format!("{:x}\r\n{line}\r\n", line.len())
 }
 
-/// A monitor whose server holds the stream open, after its first line was shown.
+/// Starts `monitor` against a server that keeps the stream open, and waits until the first line is
+/// printed.
 async fn watching() -> (Child, TcpStream, BufReader<tokio::process::ChildStdout>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("-http-addr={}", listener.local_addr().unwrap());
@@ -115,7 +116,7 @@ async fn it_ends_with_its_reader() {
     drop(out);
     let more = chunk("two\n");
     eventually(async || {
-        // It may be gone already.
+        // The command may have exited already.
         drop(stream.write_all(more.as_bytes()).await);
         child.try_wait().unwrap().is_some()
     })
@@ -156,7 +157,7 @@ async fn the_log_of_a_real_agent_is_shown_at_the_level_asked_for() {
         .spawn()
         .unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    // Each request may come before the monitor listens; one of them is heard.
+    // A request may come before the monitor has subscribed, so repeat until one is logged.
     let line = tokio::time::timeout(LIMIT, async {
         loop {
             let name = "-name=a_b.c";

@@ -1,4 +1,4 @@
-//! What commands print about an agent.
+//! The tables and listings that commands print.
 
 use std::net::SocketAddr;
 
@@ -153,7 +153,7 @@ async fn deregistering_an_unknown_id_fails_and_suggests_a_known_one() {
     let file = directory.write("web.json", text);
     ask(&agent, "services register -name db").await;
     let finished = ask(&agent, &format!("services deregister {}", file.display())).await;
-    // What comes after one that is not there is removed all the same.
+    // Services after a missing one are still deregistered.
     let text = "This agent has no service with the id \"gone\". Only the agent that registered a \
                 service can remove it: see -http-addr.\n";
     finished.is(1, "Deregistered service: db\n", text);
@@ -473,7 +473,7 @@ async fn info_shows_figures_in_groups() {
         let lines = keys.map(|key| format!("\t{key} = "));
         std::iter::once(format!("{group}:")).chain(lines)
     });
-    // Figures may have moved on between the two questions.
+    // Compare only the keys, since values may change between the two requests.
     let shown = finished
         .out
         .lines()

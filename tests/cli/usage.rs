@@ -1,4 +1,4 @@
-//! Usage, help, versions, and commands that are not there.
+//! Usage, help, versions, and unsupported commands.
 
 use super::herald;
 

@@ -41,7 +41,7 @@ async fn without_a_program_a_view_is_shown_once() {
     let finished = ask(&agent, "watch -type=service -service=web").await;
     let found: serde_json::Value = serde_json::from_str(&finished.out).unwrap();
     assert_eq!(found[0]["Service"]["Service"], "web");
-    // In the order of the API, not of the alphabet.
+    // Keys are in the API's order, not sorted.
     assert!(
         finished.out.starts_with("[\n    {\n        \"Node\": {\n"),
         "{}",
@@ -130,7 +130,7 @@ async fn keys_are_shown_and_followed() {
 
 #[tokio::test]
 async fn a_program_gets_each_event_once() {
-    // The index of events is in no order, and old events leave the list.
+    // Event indexes are not monotonic, and old events drop out of the list.
     let mut script = Script::start(vec![
         indexed(10, r#"[{"ID":"a"}]"#),
         indexed(10, r#"[{"ID":"a"}]"#),
@@ -173,7 +173,7 @@ async fn a_program_gets_each_event_once() {
 async fn an_index_that_goes_back_begins_again() {
     let mut script = Script::start(vec![
         indexed(10, "{\"a\":[]}"),
-        // A new index, but the same content: no reason to run anything.
+        // A new index with the same content does not run the handler.
         indexed(11, "{\"a\":[]}"),
         indexed(5, "{\"b\":[]}"),
         indexed(5, "{\"b\":[]}"),
@@ -216,7 +216,7 @@ async fn after_an_error_it_waits_and_goes_on_until_the_program_fails() {
     let address = format!("-http-addr={}", script.address);
     let words = ["test $CONSUL_INDEX", "= 10"];
     let finished = herald(&[&["watch", &address, "-type=services"], &words[..]].concat()).await;
-    // The pause does not grow while there is no leader.
+    // The backoff does not grow while there is no leader.
     let retry = "Error querying agent: Unexpected response code: 500 (No cluster leader); trying \
                  again in 1s\n";
     let failure = "Error executing handler: exit status: 1\n";

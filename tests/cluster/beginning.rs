@@ -1,4 +1,4 @@
-//! How servers become a cluster.
+//! Bootstrapping a cluster.
 
 use std::net::Ipv4Addr;
 
@@ -18,7 +18,7 @@ async fn three_servers_choose_one_and_each_takes_and_answers_everything() {
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
     for (service, server) in ["one", "two", "three"].iter().zip(&cluster.servers) {
         server.register(service, WEB).await.unwrap();
-        // Whoever acknowledges shows it at once.
+        // The server that acknowledges a write shows it immediately.
         assert_eq!(server.addresses(service).await, ["10.0.0.1"], "{service}");
         cluster.all_answer(service, &[WEB]).await;
     }
@@ -73,7 +73,7 @@ async fn the_commands_of_common_guides_make_a_cluster_of_three_and_a_client() {
             format!("--client={}", ip(number)),
             format!("--data-dir={}", data.display()),
         ];
-        // `--join ADDRESS` as it is typed: two words.
+        // `--join ADDRESS` is typed as two arguments.
         let words = arguments.iter().flat_map(|text| text.split(' '));
         let words: Vec<_> = words.map(str::to_owned).collect();
         Server::spawn(&name, ip(number), directory, &words)
@@ -114,7 +114,7 @@ async fn servers_that_expect_different_numbers_name_each_other_and_begin_nothing
     for server in &cluster.servers {
         assert_eq!(server.leader().await, "");
         assert_eq!(server.voters().await, []);
-        // Nothing was ever loaded here: not ready (RFC 8914 §4.15).
+        // No state was ever loaded, so the error is Not Ready (RFC 8914 §4.15).
         assert_eq!(server.extended_errors("web").await, [14]);
     }
 }
@@ -126,7 +126,7 @@ async fn a_fourth_server_is_a_spare_and_votes_together_with_a_fifth() {
     let leader = cluster.elects().await;
     cluster.servers[leader].register("web", WEB).await.unwrap();
     cluster.add(4, &[]);
-    // It answers without a vote.
+    // The new server answers queries without being a voter.
     cluster.all_answer("web", &[WEB]).await;
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
     cluster.add(5, &[]);

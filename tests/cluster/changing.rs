@@ -1,4 +1,4 @@
-//! Servers that go for good, move, or are rebuilt.
+//! Membership changes: servers that are removed, change address, or are rebuilt.
 
 use std::net::Ipv4Addr;
 
@@ -12,7 +12,8 @@ use crate::support::loopback;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
-/// The id of the one server with this name, as another knows it; `None` while there are two.
+/// Returns the ID of the server called `name`, as `server` knows it, or `None` while two have that
+/// name.
 async fn id_of(server: &Server, name: &str) -> Option<String> {
     let configuration = server.get("/v1/operator/raft/configuration").await.ok()?;
     let servers = configuration["Servers"].as_array()?;
@@ -36,7 +37,7 @@ async fn a_rebuilt_machine_takes_its_place_again() {
     cluster.all_answer("old", &[ip]).await;
     let mut lost = cluster.servers.pop().expect("there are three");
     lost.kill();
-    // The same name and address, and nothing of what was on its disk.
+    // The same name and address, with an empty disk.
     cluster.add(3, &["-bootstrap-expect=3"]);
     within(async || {
         let now = id_of(&cluster.servers[0], "s3").await;
@@ -45,14 +46,14 @@ async fn a_rebuilt_machine_takes_its_place_again() {
     .await;
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
     cluster.all_answer("web", &[WEB]).await;
-    // What ran on the old machine has gone with it, and the new one is heard.
+    // The old machine's services are gone, and the new one can register its own.
     cluster.all_answer("old", &[]).await;
     let new = json!({"Name": "new", "Port": 80});
     cluster.servers[2].put(path, &new).await.unwrap();
     cluster.all_answer("new", &[ip]).await;
     cluster.elects().await;
     load.goes_on_at(&[0, 1]).await;
-    // Its vote counts: with another one gone the two go on.
+    // The new server's vote counts: the cluster survives the loss of another server.
     cluster.servers[0].kill();
     let leader = cluster.elects().await;
     cluster.servers[leader].register("more", WEB).await.unwrap();
@@ -68,7 +69,7 @@ async fn a_machine_is_replaced_and_then_another_one_dies() {
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
     cluster.servers[2].kill();
     cluster.add(4, &[]);
-    // The dead one goes when the new one votes.
+    // The dead server is removed when the new one is promoted.
     cluster.all_have_voters(&["s1", "s2", "s4"]).await;
     cluster.servers[0].kill();
     let leader = cluster.elects().await;
@@ -85,12 +86,13 @@ async fn five_servers_survive_three_deaths_one_after_the_other() {
         .await;
     let mut voters: Vec<_> = (1..=5).map(|number| format!("s{number}")).collect();
     for death in 1..=3 {
-        // The leader, which is the hardest.
+        // Kill the leader, which is the hardest case.
         let leader = cluster.elects().await;
         cluster.servers[leader].kill();
         let name = cluster.servers[leader].name.clone();
         if death == 2 {
-            // Both dead ones go together; before and after that one dead voter stays.
+            // Both dead servers are removed together; before and after that, one dead voter
+            // remains.
             let running = cluster.running().map(|server| server.name.clone());
             voters = running.collect();
         }
@@ -107,7 +109,7 @@ async fn five_servers_survive_three_deaths_one_after_the_other() {
     }
 }
 
-/// `herald operator raft recover` on the stopped server.
+/// Runs `herald operator raft recover` on the server's data directory, and returns its output.
 fn recover(server: &Server, keep: &[&str]) -> String {
     let data = server.directory.0.join("data");
     let done = std::process::Command::new(env!("CARGO_BIN_EXE_herald"))
@@ -160,7 +162,7 @@ async fn a_recovery_that_keeps_an_unknown_server_or_several_changes_nothing() {
     assert!(refused.contains(&text), "{refused}");
     let refused = recover(&cluster.servers[0], &[&own, unknown]);
     assert!(refused.contains("-keep takes one server"), "{refused}");
-    // It goes on as if nobody had tried.
+    // The server restarts as if no recovery had been attempted.
     cluster.servers[0].start();
     cluster.elects().await;
     cluster.all_answer("web", &[WEB]).await;
@@ -188,7 +190,7 @@ async fn a_server_with_another_address_is_found_there() {
     cluster.servers[2].register("moved", WEB).await.unwrap();
     cluster.all_answer("web", &[WEB]).await;
     cluster.all_answer("moved", &[WEB]).await;
-    // The load knows the third one where it was only.
+    // The load only knows the third server's old address.
     load.goes_on_at(&[0, 1]).await;
     load.finish(&cluster).await;
 }
@@ -201,7 +203,7 @@ async fn servers_that_all_return_at_other_addresses_find_each_other() {
     for server in &mut cluster.servers {
         server.kill();
     }
-    // The log has none of these addresses, and nobody leads who could write them down.
+    // The log has none of these addresses, and there is no leader to record them.
     let places: Vec<_> = (31..=33).map(loopback).collect();
     for (server, ip) in cluster.servers.iter_mut().zip(&places) {
         server.join_at(&places);
@@ -283,7 +285,7 @@ async fn who_failed_keeps_its_vote_until_an_operator_takes_it() {
         let text = error.to_string();
         let is_passing = text.contains("does not lead") || text.contains("under way");
         interrupted |= is_passing;
-        // The next leadership finishes a removal that was begun.
+        // The next leader completes a removal that was interrupted.
         assert!(
             is_passing || interrupted && text.contains("not found"),
             "{text}"

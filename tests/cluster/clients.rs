@@ -1,4 +1,4 @@
-//! Client agents of several servers: what their DNS says, whoever is gone.
+//! Client agents of a cluster: their DNS answers while agents and servers fail.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -19,7 +19,7 @@ async fn register_web(agent: &Server) {
     within(async || agent.put(SERVICE, &web).await.is_ok()).await;
 }
 
-/// Waits until these agents have exactly these addresses of `web`.
+/// Waits until these agents resolve `web` to exactly these addresses.
 async fn answer(agents: &[&Server], expected: &[Ipv4Addr]) {
     let mut expected: Vec<_> = expected.iter().map(ToString::to_string).collect();
     expected.sort();
@@ -33,7 +33,7 @@ async fn answer(agents: &[&Server], expected: &[Ipv4Addr]) {
     }
 }
 
-/// Status and output of the check of `web` at the agent.
+/// Returns the status and output of the agent's check for `web`.
 async fn check(agent: &Server) -> Option<(String, String)> {
     let checks = agent.get("/v1/agent/checks").await.ok()?;
     let check = &checks["service:web"];
@@ -46,7 +46,7 @@ async fn clients_answer_what_servers_have_and_go_on_without_them() {
     let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     let (mut one, two) = (cluster.client("c1", 11), cluster.client("c2", 12));
-    // Registered at a client, it is in DNS everywhere.
+    // A service registered at a client resolves everywhere.
     register_web(&one).await;
     register_web(&two).await;
     let pass = "/v1/agent/check/pass/service:web";
@@ -54,32 +54,33 @@ async fn clients_answer_what_servers_have_and_go_on_without_them() {
     let warn = "/v1/agent/check/warn/service:web?note=slow";
     within(async || one.put(warn, &json!({})).await.is_ok()).await;
     within(async || two.voters().await.len() == 3).await;
-    // What only servers know, it says whom to ask for.
+    // For data that only servers have, the client names a server to query.
     let digest = two.get("/v1/operator/catalog/digest").await;
     let text = digest.unwrap_err().to_string();
     assert!(text.contains("ask a server, such as s1 (127."), "{text}");
     let both = [one.ip, two.ip];
     cluster.all_answer("web", &both).await;
     answer(&[&one, &two], &both).await;
-    // Whose agent dies is in no answer. What checks say is on the disk within a second.
+    // An instance whose agent dies leaves all answers. Check results are persisted within a second.
     let kept = one.directory.0.join("data/local/checks");
     within(async || std::fs::read_to_string(&kept).is_ok_and(|it| it.contains("slow"))).await;
     one.kill();
     cluster.all_answer("web", &[two.ip]).await;
     answer(&[&two], &[two.ip]).await;
-    // So far it may only be doubted, and its failure would then be recorded after its return.
+    // So far the node may only be marked unreachable, and its failure would then be recorded after
+    // its return.
     within(async || {
         let critical = two.get("/v1/health/state/critical").await;
         critical.is_ok_and(|checks| checks[0]["CheckID"] == "serfHealth")
     })
     .await;
-    // It comes back with what it had, and what it knew of it.
+    // The agent returns with its services and their check results.
     one.start();
     cluster.all_answer("web", &both).await;
     answer(&[&one, &two], &both).await;
     let known = Some(("warning".to_owned(), "slow".to_owned()));
     assert_eq!(check(&one).await, known);
-    // Without any server the clients answer what they have seen, and say so.
+    // Without any server, the clients answer from their cache and mark the answers as stale.
     cluster.servers.iter_mut().for_each(Server::kill);
     for client in [&one, &two] {
         within(async || {
@@ -115,7 +116,7 @@ async fn with_allow_stale_off_a_follower_asks_the_leader() {
         let leader = &cluster.servers[leader];
         within(async || leader.register(&name, ip).await.is_ok()).await;
         for server in cluster.running() {
-            // At once, wherever it is asked.
+            // The write is visible immediately on every server.
             assert_eq!(server.addresses(&name).await, [ip.to_string()], "{name}");
             assert_eq!(server.extended_errors(&name).await, [0_u16; 0]);
         }
@@ -195,7 +196,7 @@ async fn a_client_leaves_a_server_that_has_lost_the_others() {
     let cluster = network.cluster_of(3).await;
     let client = network.client(4);
     let servers: Vec<_> = cluster.running().map(|server| server.ip).collect();
-    // One of the three is the client's.
+    // The client uses one of the three, so partition each in turn.
     for place in 0..3 {
         let other = &cluster.servers[(place + 1) % 3];
         let [old, new] = [1, 2].map(|last| Ipv4Addr::new(10, 0, 0, last));
@@ -206,7 +207,7 @@ async fn a_client_leaves_a_server_that_has_lost_the_others() {
         within(async || other.register("web", new).await.is_ok()).await;
         let begin = clock::now();
         answer(&[&client], &[new]).await;
-        // A long poll at the old server would last a minute.
+        // A blocking query on the old server would last a minute.
         assert!(begin.elapsed().as_secs() < 30, "{:?}", begin.elapsed());
         network.heal(place);
         cluster.all_answer("web", &[new]).await;

@@ -9,16 +9,16 @@ use herald_base::clock;
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;
 
-/// What pretends another time to a program.
+/// The library that fakes a program's wall clock.
 const LIBRARY: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
-/// Puts the clock of a server that may run off by so many seconds.
+/// Offsets a server's clock by this many seconds. The server may be running.
 fn put_off(server: &Server, seconds: &str) {
     let written = server.directory.write("clock.new", seconds);
     std::fs::rename(written, server.directory.0.join("clock")).unwrap();
 }
 
-/// By how many hours the clock of a server is off.
+/// Returns the offset of a server's clock, in hours.
 async fn hours_off(server: &Server) -> i64 {
     let host = server.get("/v1/agent/host").await.unwrap();
     let time = host["CollectionTime"].as_u64().expect("it tells its time");
@@ -51,7 +51,7 @@ async fn wall_clocks_that_jump_change_nothing() {
         cluster.servers.push(server);
     }
     let leader = cluster.elects().await;
-    // A check that nobody passes again within the hour.
+    // Each check is passed once and not renewed, so a jump of a day must not expire it.
     for server in &cluster.servers {
         let name = format!("ttl-{}", server.name);
         let body = json!({"Name": name, "Port": 80, "Check": {"TTL": "1h"}});
@@ -78,7 +78,7 @@ async fn wall_clocks_that_jump_change_nothing() {
             }
         }
     }
-    // A machine that is slow may cause an election, but not each of the jumps.
+    // A slow machine may cause an election, but not one per jump.
     let now = cluster.servers[leader].figure("herald_raft_term").await;
     assert!(now <= term.map(|term| term + 2), "{now:?} after {term:?}");
     load.finish(&cluster).await;

@@ -1,4 +1,4 @@
-//! The history and the overview on several agents, while leaders die.
+//! The history and the overview on several agents, across leader failures.
 
 use serde_json::Value;
 
@@ -49,7 +49,7 @@ async fn every_agent_tells_the_same_history_also_after_its_leader_has_died() {
                 .iter()
                 .all(|name| leaders.contains(&name.as_str().into()))
         );
-        // A client agent has to ask a server for the time.
+        // A client agent has to fetch the time from a server.
         within(async || {
             let explained = agent.get("/v1/dns/explain?name=web.service.consul").await;
             let check = &explained.unwrap()["Instances"]["List"][0]["Check"];

@@ -1,4 +1,4 @@
-//! Servers whose disk is full, or holds something else than they wrote.
+//! Servers whose disk is full, failing or corrupt.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -14,11 +14,11 @@ use crate::support::network::run;
 
 use super::load::newest_snapshot;
 
-/// A small disk in memory at the data directory of one server.
+/// A small tmpfs mounted at a server's data directory.
 struct Disk(PathBuf);
 
 impl Disk {
-    /// Mounts one for a server that has not started.
+    /// Mounts a tmpfs for a server that has not started yet.
     fn under(server: &Server) -> Self {
         let path = server.directory.0.join("data");
         fs::create_dir(&path).unwrap();
@@ -39,7 +39,7 @@ impl Disk {
         self.0.join("ballast")
     }
 
-    /// Takes all the room that is left.
+    /// Uses up all free space.
     fn fill(&self) {
         let mut ballast = File::create(self.ballast()).unwrap();
         for length in [1 << 20, 1 << 12, 1] {
@@ -54,7 +54,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Its server may run still.
+        // Unmount lazily, since the server may still be running.
         drop(run(&["umount", "--lazy", text(&self.0)]));
     }
 }
@@ -63,33 +63,33 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("directories of tests are plain text")
 }
 
-/// Registers something long, so that the logs grow.
+/// Registers a large service, so that the logs grow.
 async fn register_much(server: &Server, name: &str) {
     let pairs = (0..60).map(|number| (format!("key{number}"), json!("x".repeat(500))));
     let meta: serde_json::Map<_, _> = pairs.collect();
     let body = json!({"Node": name, "Address": "10.0.0.1",
         "Service": {"Service": name, "Meta": meta}});
-    // Some of it meets the change of the leader, or the full disk.
+    // Some of these writes fail on a leader change or a full disk.
     drop(server.put("/v1/catalog/register", &body).await);
 }
 
-/// What a server says whose log has met a full disk.
+/// Returns whether the server has logged that its disk is full.
 fn is_full(server: &Server) -> bool {
     let log = server.log();
     log.contains("stores no more writes until there is room")
         && log.contains("No space left on device")
 }
 
-/// Who runs out of disk, and what happens then.
+/// Which server runs out of disk space, and what happens to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Full {
     Leader,
     Follower,
-    /// It is killed meanwhile.
+    /// A follower that is killed while its disk is full.
     Killed,
 }
 
-/// Three servers with a small disk each, of which one runs out of it.
+/// Runs three servers on small disks, and fills the disk of one.
 async fn a_disk_fills_up(who: Full) {
     let mut cluster = TestCluster::empty();
     let mut disks = Vec::new();
@@ -116,7 +116,8 @@ async fn a_disk_fills_up(who: Full) {
         is_full(&cluster.servers[full])
     })
     .await;
-    // Another one leads, if it did, and whoever has room stores; it answers from memory.
+    // Another server leads, and those with free space keep storing writes. The full one answers
+    // from memory.
     load.goes_on_at(&others).await;
     let address = format!("{}:8300", cluster.servers[full].ip);
     within(async || {
@@ -124,7 +125,7 @@ async fn a_disk_fills_up(who: Full) {
         !leader.is_empty() && leader != address
     })
     .await;
-    // It says at once what is wrong, and that what it answers may be old.
+    // The full server reports the problem immediately, and marks its answers as stale.
     let server = &cluster.servers[full];
     within(async || server.extended_errors("steady").await == [3]).await;
     let refused = server.register("refused", [10, 0, 0, 1].into()).await;
@@ -143,10 +144,10 @@ async fn a_disk_fills_up(who: Full) {
     cluster.all_have_voters(&["s1", "s2", "s3"]).await;
     load.finish(&cluster).await;
     if who != Full::Killed {
-        // It looks once a second.
+        // The server checks for free space once a second.
         within(async || cluster.servers[full].log().contains("there is room again")).await;
     }
-    // They are unmounted before their directories go.
+    // Unmount the disks before their directories are removed.
     drop(disks);
 }
 
@@ -168,8 +169,8 @@ async fn a_leader_with_a_full_disk_leaves_the_lead_to_others_and_comes_back() {
     a_disk_fills_up(Full::Leader).await;
 }
 
-/// What starts a program none of whose files can become longer than 4 MiB. No room helps against
-/// that, as against a disk that breaks.
+/// A command prefix that limits files to 4 MiB. As with a failing disk, freeing space does not
+/// help.
 const WITH_SHORT_FILES: [&str; 3] = [
     "sh",
     "-c",
@@ -199,7 +200,7 @@ async fn a_server_whose_disk_fails_says_so_and_answers_from_memory() {
     })
     .await;
     load.goes_on_at(&[0, 1]).await;
-    // It answers from memory, and says that this may be old.
+    // The server answers from memory, and marks its answers as stale.
     let server = &mut cluster.servers[2];
     assert!(server.log().contains("the log takes no more: "));
     within(async || server.extended_errors("steady").await == [3]).await;
@@ -215,7 +216,7 @@ async fn a_server_whose_disk_fails_says_so_and_answers_from_memory() {
         })
         .await;
     }
-    // The health check of the container.
+    // `info` is the container's health check.
     assert_eq!(
         (
             ask("info", stopped).await.code,
@@ -258,7 +259,8 @@ async fn a_server_on_its_own_refuses_writes_while_its_disk_is_full() {
     assert_eq!(server.addresses("before").await, [place.to_string()]);
     disk.make_room();
     within(async || server.register("after", place).await.is_ok()).await;
-    // What is acknowledged lasts, with its indexes. The digest would not do: each election changes it.
+    // Acknowledged writes survive a restart, with their indexes. The digest cannot show that, since
+    // each election changes it.
     let entries = async |server: &Server| {
         let before = server.get("/v1/catalog/node/node-before").await.ok()?;
         Some([
@@ -276,11 +278,11 @@ async fn a_server_on_its_own_refuses_writes_while_its_disk_is_full() {
     drop(disk);
 }
 
-/// Starts a server whose disk was changed. It comes back by itself, or refuses, and comes back
-/// after the repair that it names. Whether it came back by itself.
+/// Restarts a server whose disk was tampered with. It either recovers by itself, or fails to start
+/// and recovers after the repair that it names. Returns whether it recovered by itself.
 async fn comes_back(cluster: &mut TestCluster, place: usize) -> bool {
     let server = &mut cluster.servers[place];
-    // `Server::leader` panics if the server has ended, which it may at any moment here.
+    // `Server::leader` panics if the server has exited, which it may do at any moment here.
     let (before, http) = (server.log().len(), server.http());
     server.start();
     let mut refused = false;
@@ -305,7 +307,7 @@ async fn comes_back(cluster: &mut TestCluster, place: usize) -> bool {
     !refused
 }
 
-/// Flips a bit in each copy of `text` in a file.
+/// Flips a bit in each occurrence of `text` in a file.
 fn flip(path: &Path, text: &str) {
     let mut octets = fs::read(path).unwrap();
     let windows = octets.windows(text.len()).enumerate();
@@ -318,7 +320,7 @@ fn flip(path: &Path, text: &str) {
     fs::write(path, octets).unwrap();
 }
 
-/// Cuts off the last part of a file.
+/// Removes this many bytes from the end of a file.
 fn cut(path: &Path, octets: u64) {
     let file = File::options().write(true).open(path).unwrap();
     let length = file.metadata().unwrap().len();
@@ -411,7 +413,7 @@ async fn a_snapshot_that_finds_no_free_descriptor_is_retried() {
         })
         .await;
     };
-    // By then the leader has opened all its connections, and those go on working.
+    // By then the leader has opened all its connections, and those keep working.
     write_until(&|| newest_snapshot(follower).is_some()).await;
     let (process, usual) = (follower.process_id(), getrlimit(Resource::Nofile));
     let limit = |current| {
@@ -427,7 +429,7 @@ async fn a_snapshot_that_finds_no_free_descriptor_is_retried() {
     write_until(&|| newest_snapshot(follower) > before).await;
     assert!(follower.figure("herald_raft_snapshot_failures_total").await > Some(0));
 
-    // Nor does the loss of all snapshots stop it.
+    // Losing all snapshots does not stop the server either.
     let directory = follower.directory.0.join("data/raft/snapshots");
     fs::rename(&directory, directory.with_extension("lost")).unwrap();
     write_until(&|| newest_snapshot(follower).is_some()).await;

@@ -1,4 +1,5 @@
-//! Agents that die: who is answered before gossip has declared them dead.
+//! Unreachable marks: which instances are returned after an agent dies, before gossip has declared
+//! it dead.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use herald_base::clock;
 use crate::support::cluster::{PATIENT, Server, TestCluster, within};
 use crate::support::network::{Cut, Network};
 
-/// The metric that counts doubted nodes.
+/// The metric that counts unreachable nodes.
 const DOUBTED: &str = "herald_catalog_nodes_doubted";
 
 async fn register(agent: &Server, service: &str) {
@@ -19,7 +20,7 @@ async fn register(agent: &Server, service: &str) {
     within(async || agent.put("/v1/agent/service/register", &body).await.is_ok()).await;
 }
 
-/// Nodes of the rows that a read shows.
+/// Returns the node name of each row at `path`.
 async fn nodes(agent: &Server, path: &str) -> Vec<String> {
     let rows = agent.get(path).await.unwrap_or_default();
     let rows = rows.as_array().cloned().unwrap_or_default();
@@ -45,7 +46,7 @@ async fn who_dies_is_out_of_the_answers_before_gossip_knows_and_back_at_once() {
     assert!(took < Duration::from_secs(5), "{took:?}");
     for agent in cluster.running().chain([&two]) {
         assert_eq!(nodes(agent, "/v1/health/service/web?passing").await, ["c2"]);
-        // Who asks for all sees all: nobody has declared it dead.
+        // An unfiltered read still lists the node, since it has not been declared dead.
         assert_eq!(nodes(agent, "/v1/health/service/web").await.len(), 2);
         let members = agent.get("/v1/agent/members").await.unwrap();
         let members = members.as_array().cloned().unwrap_or_default();
@@ -94,14 +95,14 @@ async fn who_says_nothing_any_more_is_out_of_the_answers_once_most_servers_miss_
     register(&one, "web").await;
     register(&two, "web").await;
     cluster.all_answer("web", &[one.ip, two.ip]).await;
-    // Its host answers for it, as far as that goes.
+    // The process is frozen, but its host's kernel still responds where it can.
     one.signal(Signal::SIGSTOP);
     cluster.all_answer("web", &[two.ip]).await;
     one.signal(Signal::SIGCONT);
     cluster.all_answer("web", &[one.ip, two.ip]).await;
 }
 
-/// Starts three servers, and on each further machine a client agent with an instance of `web`.
+/// Starts three servers, and a client agent with an instance of `web` on each remaining machine.
 async fn site(network: &Network, machines: u8) -> (TestCluster, Vec<Server>) {
     let cluster = network.cluster_with(3, &[PATIENT]).await;
     let start = |number| network.start(number, &[PATIENT.to_owned()]);
@@ -117,7 +118,7 @@ fn addresses(agents: &[Server]) -> Vec<Ipv4Addr> {
     agents.iter().map(|agent| agent.ip).collect()
 }
 
-/// Whether `agent` takes all its members for alive.
+/// Returns whether `agent` considers all members alive.
 async fn sees_all_alive(agent: &Server) -> bool {
     let members = agent.get("/v1/agent/members").await.unwrap();
     members
@@ -176,7 +177,7 @@ async fn a_rack_with_the_leader_leaves_the_answers_but_for_services_that_only_it
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
 async fn a_server_that_is_cut_off_doubts_nobody_and_keeps_its_answers() {
-    // Cut off from gossip alone, the leader could still write doubts.
+    // With only gossip partitioned, the leader could still commit unreachable marks.
     for cut in [Cut::Off, Cut::Gossip] {
         let network = Network::new("lonely", 5);
         let cluster = network.cluster_of(3).await;
@@ -189,7 +190,7 @@ async fn a_server_that_is_cut_off_doubts_nobody_and_keeps_its_answers() {
         cluster.all_answer("web", &addresses(&clients)).await;
         let logged = lonely.log().len();
         network.cut(leader, cut);
-        // Every inquiry is over once gossip has declared the four others dead.
+        // All probe rounds are over once gossip has declared the four others dead.
         within(async || {
             assert_eq!(lonely.addresses("web").await.len(), 2, "{cut:?}");
             let members = lonely.get("/v1/agent/members").await.unwrap();

@@ -1,4 +1,4 @@
-//! Servers that are killed, stopped and started again, under a load.
+//! Servers that are killed, frozen and restarted under load.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -13,15 +13,15 @@ use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::load::Load;
 
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
-/// How long a leader sleeps: for longer than others take to call it dead, and lead without it.
+/// How long a leader is frozen: longer than the others need to declare it dead and elect a new one.
 const SLEEP: Duration = Duration::from_secs(10);
 
-/// Registers, again and again while nobody leads.
+/// Registers a service, retrying while there is no leader.
 async fn register(server: &Server, service: &str) {
     within(async || server.register(service, WEB).await.is_ok()).await;
 }
 
-/// The index of a read of the catalog, if there is an answer.
+/// Returns the index of a catalog read, or `None` if the read fails.
 async fn index(server: &Server, query: &str) -> Option<u64> {
     let path = format!("/v1/catalog/services{query}");
     let (headers, _) = server
@@ -32,7 +32,7 @@ async fn index(server: &Server, query: &str) -> Option<u64> {
     headers["X-Consul-Index"].to_str().ok()?.parse().ok()
 }
 
-/// The same of the first answer.
+/// Returns the index of the first catalog read that succeeds.
 async fn first_index(server: &Server, query: &str) -> u64 {
     let mut found = None;
     within(async || {
@@ -123,7 +123,7 @@ async fn a_server_without_a_majority_answers_from_what_it_has_saved() {
     let mut cluster = TestCluster::start(3).await;
     let load = Load::begin(&cluster).await;
     load.goes_on_at(&[0, 1, 2]).await;
-    // What it has acknowledged itself it knows, if only just.
+    // A server has persisted what it acknowledged, even just before the kill.
     register(&cluster.servers[0], "web").await;
     let seen = index(&cluster.servers[0], "?stale").await;
     cluster.servers.iter_mut().for_each(Server::kill);
@@ -131,7 +131,7 @@ async fn a_server_without_a_majority_answers_from_what_it_has_saved() {
     alone.start();
     within(async || alone.try_addresses("web").await == Some(vec!["10.0.0.1".to_owned()])).await;
     assert!(Some(first_index(alone, "?stale").await) >= seen);
-    // It says that this may be old: stale answer (RFC 8914 §4.4).
+    // The answer is marked as Stale Answer (RFC 8914 §4.4).
     assert_eq!(alone.extended_errors("web").await, [3]);
     let acknowledged = load.acknowledged_by(0);
     let before = clock::now();
@@ -140,7 +140,7 @@ async fn a_server_without_a_majority_answers_from_what_it_has_saved() {
         panic!("{refused:?}");
     };
     assert_eq!((status.as_u16(), text.as_str()), (500, "No cluster leader"));
-    // It has waited for a leader before.
+    // The server waited for a leader before it failed the write.
     assert!(before.elapsed() >= Duration::from_secs(1));
     assert_eq!(load.acknowledged_by(0), acknowledged);
     let stale = alone.get("/v1/catalog/service/web?stale").await.unwrap();
@@ -193,8 +193,8 @@ async fn a_leader_that_sleeps_for_long_follows_when_it_wakes_up() {
     while fell_asleep.elapsed() < SLEEP {
         load.goes_on_at(&others).await;
     }
-    // A read that waits at the door is the first thing that it sees: it must not take itself for
-    // the leader still.
+    // A queued read is the first thing the old leader sees when it resumes. It must not serve that
+    // read as the leader.
     let known = index(&cluster.servers[others[0]], "").await;
     let waking = async {
         load.goes_on_at(&others).await;

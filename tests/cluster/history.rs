@@ -1,16 +1,17 @@
-//! Registers, deregisters, reads and takes locks at all servers while servers are killed, stopped, cut
-//! off, ended and started again: what clients saw must have an order (linearizability), and every
+//! Clients register, deregister, read and take locks on all servers while servers are killed,
+//! frozen, partitioned, terminated and restarted. The history must be linearizable, and every
 //! change must reach every watcher.
 //!
-//! The choices of clients and faults come from a seed, which is printed; how they fall together does
-//! not, so the same seed makes a similar run, not the same. To repeat one, or for a long one:
+//! A printed seed drives the choices of clients and faults, but not their interleaving, so the same
+//! seed gives a similar run, not an identical one. To repeat a run, or to run for longer:
 //!
 //! ```text
 //! HERALD_HISTORY_SEED=7 HERALD_HISTORY_SECONDS=600 \
 //!     cargo test --test suite -- --nocapture cluster::history::reads_and_changes
 //! ```
 //!
-//! `HERALD_HISTORY_PARTITION_SECONDS` makes partitions last that long, and one of them the first fault.
+//! `HERALD_HISTORY_PARTITION_SECONDS` sets the length of partitions, and makes the first fault a
+//! partition.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -34,15 +35,15 @@ use crate::support::history::{
 };
 use crate::support::network::{Cut, Network};
 
-/// How many keys are in use at a time, and how many clients each has.
+/// Numbers of keys in use at a time, and of clients per key.
 const KEYS: usize = 4;
 const CLIENTS: usize = 4;
-/// How long most clients wait: more than a server holds a request while nobody leads.
+/// Timeout of most requests: longer than a server holds a request while there is no leader.
 const PATIENT: Duration = Duration::from_secs(5);
-/// How long the others do; what they asked for goes on without them.
+/// Timeout of the remaining requests, which may still be applied after the client gives up.
 const IMPATIENT: Duration = Duration::from_millis(300);
 
-/// Carries an operation out at the server at `ip`.
+/// Executes an operation on the server at `ip`.
 async fn ask(ip: Ipv4Addr, limit: Duration, key: &str, operation: Operation) -> Ending {
     let address = SocketAddr::from((ip, 8500)).to_string();
     let http = HttpClient::new(address.parse().unwrap(), None, limit);
@@ -84,7 +85,7 @@ async fn read(http: &HttpClient, key: &str, how: &str) -> Ending {
     }))
 }
 
-/// One fault after the other, and how often each was.
+/// Injects faults one at a time, and counts them by kind.
 struct Faults {
     random: StdRng,
     counts: BTreeMap<&'static str, usize>,
@@ -96,7 +97,8 @@ impl Faults {
         tokio::time::sleep(Duration::from_millis(pause)).await;
     }
 
-    /// Does something to the leader or, before the last fault is over, to any server.
+    /// Injects one fault into the leader or, without waiting for recovery from the last fault, into
+    /// any server.
     async fn next(&mut self, cluster: &mut TestCluster, network: Option<&Network>) {
         let (whose, place) = if self.random.random_range(0..3) > 0 {
             ("the leader", cluster.elects().await)
@@ -162,13 +164,13 @@ impl Faults {
     }
 }
 
-/// A figure from the environment.
+/// Reads a number from an environment variable.
 fn setting(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().expect("it is a number"))
 }
 
-/// Clients of all servers until `faults` have been going on for `length`.
+/// Runs clients against all servers while injecting faults for `length`.
 async fn run(
     cluster: &mut TestCluster,
     network: Option<&Network>,
@@ -206,9 +208,9 @@ async fn run(
         while clock::now() < until {
             faults.next(cluster, network).await;
         }
-        // What is under way ends while all is well again.
+        // Let the operations in flight complete on a healthy cluster.
         cluster.elects().await;
-        // On a busy machine the faults can leave too little time for two clients to meet.
+        // On a busy machine, the faults can leave too little time for two clients to contend.
         within(async || locks.has_seen_contention()).await;
         running.set(false);
     };
@@ -219,7 +221,8 @@ async fn run(
     faults
 }
 
-/// Reads each key once more, at servers in turn: nothing that was decided goes later.
+/// Reads each key once more, rotating through the servers, to check that no committed write was
+/// lost.
 async fn read_all(cluster: &TestCluster, keys: &[Keys]) {
     let all = keys.iter().flat_map(Keys::all);
     for (place, (key, history)) in all.enumerate() {
@@ -306,7 +309,7 @@ async fn a_read_that_may_be_stale_is_found_to_be() {
         .await;
     };
     record(&cluster.servers[leader], Operation::Register(1)).await;
-    // With the next entry each server keeps that the one before is decided.
+    // Appending the next entry makes each server persist that the previous one is committed.
     let later = cluster.servers[leader].register("later", Ipv4Addr::LOCALHOST);
     later.await.unwrap();
     cluster.same_catalogs().await;
@@ -336,7 +339,7 @@ async fn a_read_that_may_be_stale_is_found_to_be() {
     assert!(violation.contains("Saw(Some(1))"), "{violation}");
 }
 
-/// A history from operations with where they begin and end.
+/// Builds a history from operations with their start and end times.
 fn history<const N: usize>(operations: [(Operation, Ending, u32, u32); N]) -> History {
     let history = History::default();
     let mut numbers = [0; N];
@@ -356,7 +359,7 @@ fn history<const N: usize>(operations: [(Operation, Ending, u32, u32); N]) -> Hi
 #[test]
 fn what_has_an_order_is_accepted() {
     use {Ending::*, Operation::*};
-    // In the opposite order to that in which they begin.
+    // The writes take effect in the reverse order of their start.
     let reversed = history([
         (Register(1), Done, 0, 9),
         (Register(2), Done, 1, 10),
@@ -364,7 +367,7 @@ fn what_has_an_order_is_accepted() {
         (Read, Saw(Some(1)), 4, 5),
     ]);
     reversed.check(true).unwrap();
-    // What nobody knows the fate of may be done late, or never.
+    // A write with an unknown outcome may be applied late, or never.
     let late = history([
         (Register(1), Unknown, 0, 1),
         (Register(2), Done, 2, 3),

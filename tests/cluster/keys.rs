@@ -1,4 +1,4 @@
-//! Sessions and transactions where the agent that is asked does not lead, or the leader changes.
+//! Sessions and transactions through agents that are not the leader, and across leader changes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -76,7 +76,7 @@ async fn followers_and_client_agents_serve_what_only_the_leader_knows() {
             .await;
         }
     }
-    // The last session goes with its agent.
+    // The last session is invalidated when its agent dies.
     client.kill();
     within(async || said(at(follower), "GET session/list", "").await == "200 []").await;
 }
@@ -105,7 +105,7 @@ async fn a_new_leader_counts_sessions_and_lock_delays_from_their_whole_length() 
     assert!(acquires(at, "k", &holder).await);
     send(at, &format!("PUT session/destroy/{holder}"), "").await;
     let info = format!("/v1/session/info/{}", create("2s").await);
-    // Half a second of both times passes under the old leader.
+    // Let half a second of both timers elapse under the old leader.
     send(at, "GET kv/none?index=1&wait=500ms", "").await;
 
     cluster.servers[leader].kill();

@@ -1,4 +1,4 @@
-//! Servers that are killed while registrations come in, and one that was away for long.
+//! Servers that are killed under registration load, and a server that returns after a long absence.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -15,14 +15,15 @@ const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 /// How often the leader is killed by default. `HERALD_LEADER_KILLS` sets another number.
 const KILLS: usize = 5;
 
-/// The places of those that run.
+/// Returns the indexes of the running servers.
 fn running(cluster: &TestCluster) -> Vec<usize> {
     let servers = cluster.servers.iter().enumerate();
     let running = servers.filter(|(_, server)| server.runs());
     running.map(|(place, _)| place).collect()
 }
 
-/// How long it takes until one of those that run takes a write. It holds it while nobody leads.
+/// Measures the time until a running server accepts a write. Servers hold writes while there is no
+/// leader.
 async fn until_writable(cluster: &TestCluster, service: &str) -> Duration {
     let start = clock::monotonic();
     within(async || {
@@ -91,7 +92,7 @@ async fn five_servers_go_on_without_two_and_come_back_from_none() {
     .await;
     let acknowledged = async || left.iter().map(|it| load.acknowledged_by(*it)).sum::<u64>();
     let before = acknowledged().await;
-    // Both at once, since each holds a write for `rpc_hold_timeout`.
+    // Concurrently, since each server holds a write for `rpc_hold_timeout`.
     join_all(cluster.running().map(async |server| {
         within(async || server.extended_errors("steady").await == [3]).await;
         server.register("refused", WEB).await.unwrap_err();
@@ -106,7 +107,7 @@ async fn five_servers_go_on_without_two_and_come_back_from_none() {
     load.finish(&cluster).await;
 }
 
-/// The position that the newest snapshot of a server is of.
+/// Returns the log index of a server's newest snapshot.
 pub(super) fn newest_snapshot(server: &Server) -> Option<u64> {
     let directory = server.directory.0.join("data/raft/snapshots");
     let files = std::fs::read_dir(directory).ok()?;
@@ -139,7 +140,7 @@ async fn who_was_away_for_longer_than_the_log_is_kept_gets_a_snapshot() {
     let node = json!({"Node": "node-gone"});
     let deregistered = cluster.servers[leader].put("/v1/catalog/deregister", &node);
     deregistered.await.unwrap();
-    // The second one after that: the log begins behind where it was.
+    // Wait for two more snapshots, so that the log starts after the absent server's last entry.
     within(async || {
         let mut running = cluster.running();
         running.all(|server| newest_snapshot(server).is_some_and(|at| at > last + 60))

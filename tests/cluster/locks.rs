@@ -1,8 +1,9 @@
-//! Clients that contend for a lock during the run of `history`, and the verdict on what they saw.
+//! Clients that contend for a lock during the `history` test, and the linearizability check of
+//! their results.
 //!
-//! The model is one key with its value and holder, and the sessions that have ended. A history has an
-//! order in it only if no two sessions held the lock at once and no write was lost or invented. A session
-//! may also expire, but not before twice its TTL has passed since its last renewal was sent.
+//! The model is one key with its value and holder, plus the set of invalidated sessions. A history
+//! is linearizable only if no two sessions held the lock at once and no write was lost or invented.
+//! A session may also expire, but no earlier than twice its TTL after its last renewal was sent.
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -18,13 +19,13 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_client::http::{HttpClient, Method, RequestError};
 
-/// The node of all sessions, which has no agent.
+/// The node that owns all sessions. It has no agent.
 pub(super) const NODE: &str = "node-locks";
-/// The flag with which servers accept [`TTL`].
+/// The flag that makes servers accept [`TTL`].
 pub(super) const FLAG: &str = r#"-hcl=session_ttl_min = "500ms""#;
 const TTL: Duration = Duration::from_millis(500);
-/// The search is exponential in open operations, so a key is retired after so many calls, calls of
-/// unknown fate, or sessions.
+/// The search is exponential in the number of pending operations, so a key is retired after this
+/// many calls, calls with an unknown outcome, or sessions.
 const BOUNDS: [usize; 3] = [80, 3, 6];
 
 /// A request; sessions and values are numbers.
@@ -50,7 +51,7 @@ enum Answer {
 /// The value and the holder; `None` for a missing key.
 type Key = Option<(usize, Option<usize>)>;
 
-/// A request and its answer. Without an answer it may be carried out at any later time, or never.
+/// A request and its outcome. Without an outcome, it may be applied at any later time, or never.
 #[derive(Clone, Copy, Debug)]
 struct Call {
     request: Request,
@@ -61,7 +62,7 @@ struct Call {
 struct Lock;
 
 impl Specification for Lock {
-    /// The key, and a bit for each session that has ended.
+    /// The key, and one bit per invalidated session.
     type State = (Key, u64);
     type Operation = Call;
 
@@ -110,7 +111,7 @@ struct Round {
     /// The id of each session, and when its creation or its last accepted renewal was sent.
     sessions: Vec<(String, Instant)>,
     calls: Vec<Call>,
-    /// The last number that was handed out for a value.
+    /// The last value that was handed out.
     values: usize,
 }
 
@@ -149,7 +150,7 @@ impl Round {
     }
 }
 
-/// Keys that follow each other.
+/// A sequence of keys, each used until its history is full.
 #[derive(Debug, Default)]
 pub(super) struct Locks(RefCell<Vec<Rc<RefCell<Round>>>>);
 
@@ -166,7 +167,7 @@ impl Locks {
         Rc::clone(rounds.last().unwrap())
     }
 
-    /// Is one client of the servers at `ips` for as long as `goes_on`.
+    /// Runs one client against the servers at `ips` while `keep_running` returns true.
     pub(super) async fn client(
         &self,
         ips: &[Ipv4Addr],
@@ -208,7 +209,7 @@ impl Locks {
         }
     }
 
-    /// Whether an attempt to get a lock has succeeded, and another one has been refused.
+    /// Returns whether one acquisition has succeeded and another has failed.
     pub(super) fn has_seen_contention(&self) -> bool {
         [Answer::Done, Answer::Refused].into_iter().all(|wanted| {
             let is_it = |call: &Call| {
@@ -220,7 +221,7 @@ impl Locks {
         })
     }
 
-    /// Reads each key once more, and demands that every history has an order.
+    /// Reads each key once more, and asserts that every history is linearizable.
     pub(super) async fn assert_linearizable(self, http: &HttpClient) {
         let mut counts = std::collections::BTreeMap::<String, usize>::new();
         for round in self.0.take() {
@@ -245,7 +246,7 @@ impl Locks {
     }
 }
 
-/// Creates a session, and gives its number.
+/// Creates a session and returns its number.
 async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Option<usize> {
     let behavior = if deletes { "delete" } else { "release" };
     let ttl = format!("{TTL:?}");
@@ -256,7 +257,7 @@ async fn create(http: &HttpClient, round: &RefCell<Round>, deletes: bool) -> Opt
     let id = serde_json::from_slice::<Value>(&answer.body).unwrap()["ID"].take();
     let sessions = &mut round.borrow_mut().sessions;
     if (sessions.len() % 2 == 1) != deletes {
-        // A number that nobody uses, and that expires after the test.
+        // Skip a number with a placeholder session that expires after the test.
         sessions.push((String::new(), sent + Duration::from_secs(86_400)));
     }
     sessions.push((id.as_str().unwrap().to_owned(), sent));
@@ -286,7 +287,8 @@ async fn ask(http: &HttpClient, round: &RefCell<Round>, request: Request) -> Opt
             Some(Answer::Done)
         }
         (Request::Renew(by), Ok((404, _))) => {
-            // The leader says so from the deadline on. The end may reach the log later, or never.
+            // The leader returns 404 from the deadline on, but the invalidation may reach the log
+            // later, or never.
             assert!(
                 clock::now() >= round.sessions[by].1 + 2 * TTL
                     || round.calls.iter().any(|it| it.request == Request::End(by))

@@ -1,4 +1,4 @@
-//! What the API says about the pools that an agent is in, and does in them.
+//! The HTTP endpoints for gossip pools: members, joins, events and keyrings.
 
 use std::net::SocketAddr;
 
@@ -31,14 +31,14 @@ mod network;
 mod restart;
 mod watchers;
 
-/// An API and the pools behind it.
+/// An HTTP API and its gossip pools.
 struct Member {
     parts: Parts,
     lan: gossip::Node,
     wan: Option<gossip::Node>,
 }
 
-/// A pool for `name` on 127.0.77.`last`.
+/// Starts a pool member `name` on 127.0.77.`last`.
 fn pool(name: &str, last: u8, keyring: Option<&Keyring>) -> gossip::Node {
     let mut setup = gossip::setup(name, last);
     setup.config.bind = SocketAddr::from(([127, 0, 77, last], 0));
@@ -52,12 +52,12 @@ fn pool(name: &str, last: u8, keyring: Option<&Keyring>) -> gossip::Node {
 }
 
 impl Member {
-    /// A client agent: in the LAN pool only.
+    /// Starts a client agent, which is in the LAN pool only.
     async fn client(name: &str, last: u8) -> Self {
         Self::of(pool(name, last, None), None).await
     }
 
-    /// A server: in both pools.
+    /// Starts a server, which is in both pools.
     async fn server(name: &str, last: u8, keyring: Option<&Keyring>) -> Self {
         let wan = pool(&format!("{name}.dc1"), last, keyring);
         Self::of(pool(name, last, keyring), Some(wan)).await
@@ -80,7 +80,7 @@ impl Member {
         put(self.parts.address, path, body).await
     }
 
-    /// Joins `other` over the API.
+    /// Joins `other` through the API.
     async fn join(&self, other: &Self) {
         let path = format!("/v1/agent/join/{}", other.lan.address());
         let reply = self.put(&path, "").await;
@@ -88,7 +88,7 @@ impl Member {
         assert_eq!(reply.header("Content-Type"), None);
     }
 
-    /// Names and states of the members that it lists.
+    /// Returns the name and status of each listed member.
     async fn members(&self, query: &str) -> Vec<(String, u64)> {
         let list = self.get(&format!("/v1/agent/members{query}")).await.json();
         let members = list.as_array().unwrap().iter();
@@ -259,7 +259,7 @@ async fn events_reach_the_agents_that_they_are_for() {
         assert!(kept[0]["LTime"].as_u64().unwrap() > 0);
         assert_eq!(kept.as_array().unwrap().len(), 1);
     }
-    // What is one octet too long once it is wrapped is refused by the pool.
+    // The pool rejects an event that is one byte too long after encoding.
     let long = "x".repeat(430);
     let reply = first.put("/v1/event/fire/deploy", &long).await;
     let text = "1 error occurred:\n\t* error broadcasting event to segment \"\": user event \

@@ -1,4 +1,4 @@
-//! Servers that cannot hear each other, or only one way.
+//! Network partitions between servers, including one-way partitions.
 
 use std::net::Ipv4Addr;
 
@@ -9,20 +9,20 @@ use crate::support::cluster::{TestCluster, within};
 use crate::support::load::Load;
 use crate::support::network::{Cut, Network, run};
 
-/// Extended error of an answer that may be old (RFC 8914 §4.4).
+/// Extended DNS error "Stale Answer" (RFC 8914 §4.4).
 const STALE: u16 = 3;
-/// Extended error of one that there is no data for yet (RFC 8914 §4.15).
+/// Extended DNS error "Not Ready" (RFC 8914 §4.15).
 const NOT_READY: u16 = 14;
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 1);
 
-/// The places of the others.
+/// Returns the indexes of all other servers.
 fn others(cluster: &TestCluster, place: usize) -> Vec<usize> {
     (0..cluster.servers.len())
         .filter(|it| *it != place)
         .collect()
 }
 
-/// Waits until another one than the server at `old` leads, as the others know.
+/// Waits until all other servers report a leader other than `old`.
 async fn another_leads(cluster: &TestCluster, old: usize) {
     let address = format!("{}:8300", cluster.servers[old].ip);
     within(async || {
@@ -42,7 +42,7 @@ async fn term(cluster: &TestCluster, place: usize) -> u64 {
     term.expect("servers tell their term")
 }
 
-/// The server at `cut` takes no writes, the others do.
+/// Asserts that the server at `cut` accepts no writes while the others do.
 async fn only_the_others_go_on(cluster: &TestCluster, load: &Load, cut: usize) {
     within(async || cluster.servers[cut].leader().await.is_empty()).await;
     let before = load.acknowledged_by(cut);
@@ -103,7 +103,7 @@ async fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
 #[ignore = "needs root, ip and nft"]
 async fn a_leader_that_is_cut_off_from_gossip_alone_takes_nobody_for_dead() {
     let network = Network::new("gossip", 3);
-    // Nobody is a suspect for so short that the cut alone decides what becomes of it.
+    // Suspicion lasts long enough that the partition alone gets no member declared dead.
     let patient = "-hcl=gossip_lan { suspicion_mult = 15 }";
     let cluster = network.cluster_with(3, &[patient]).await;
     let all: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
@@ -118,7 +118,7 @@ async fn a_leader_that_is_cut_off_from_gossip_alone_takes_nobody_for_dead() {
     };
     within(async || statuses(4).await == 2).await;
     within(async || cut.log().contains("hears none of the LAN pool")).await;
-    // It still leads, and what it writes has not taken the others out of DNS.
+    // It is still the leader, and its writes have not removed the others from DNS.
     cut.register("later", WEB).await.unwrap();
     cluster.all_answer("later", &[WEB]).await;
     let all_answer = async || {
@@ -150,7 +150,7 @@ async fn a_follower_that_hears_nobody_does_not_disturb_the_others() {
     only_the_others_go_on(&cluster, &load, deaf).await;
     let old = &cluster.servers[deaf];
     within(async || old.extended_errors("steady").await == [STALE]).await;
-    // By now it has wanted an election several times.
+    // By now its election timeout has fired several times.
     load.goes_on_at(&others(&cluster, deaf)).await;
     for place in others(&cluster, deaf) {
         let known = cluster.servers[place].leader().await;
@@ -182,18 +182,18 @@ async fn a_client_does_not_believe_that_something_is_missing_where_nobody_leads(
     let register = async |service| cluster.servers[leader].register(service, WEB).await.is_ok();
     within(async || register("early").await).await;
     cluster.all_answer("early", &[WEB]).await;
-    // One of them does not hear of the next, and is the only one that is left.
+    // One server misses the next write, and is the only one to survive.
     let left = others(&cluster, leader)[0];
     network.cut(left, Cut::Off);
     within(async || register("late").await).await;
     within(async || cluster.servers[left].leader().await.is_empty()).await;
     for place in others(&cluster, left) {
         cluster.servers[place].kill();
-        // Their systems would deliver what they have sent, though they are gone.
+        // Otherwise their kernels would still deliver what the killed processes had sent.
         network.cut(place, Cut::Off);
     }
     network.heal(left);
-    // What the client has never asked for it is told by whoever is left.
+    // The surviving server serves a name that the client has not cached.
     within(async || is_web("early").await).await;
     for _ in 0..5 {
         let answer = client.ask("late.service.consul A").await;
@@ -205,7 +205,7 @@ async fn a_client_does_not_believe_that_something_is_missing_where_nobody_leads(
         cluster.servers[place].start();
     }
     within(async || is_web("late").await).await;
-    // From those who follow a leader it is believed.
+    // A negative answer is trusted from servers that have a leader.
     within(async || client.ask("never.service.consul A").await.code() == ResponseCode::NXDomain)
         .await;
 }
@@ -220,7 +220,7 @@ async fn a_leader_that_returns_from_a_partition_keeps_the_sessions_of_healthy_ag
     within(async || client.put("/v1/session/create", &session).await.is_ok()).await;
     let old = cluster.elects().await;
     let (returning, third) = ((old + 1) % 3, (old + 2) % 3);
-    // Its log stays whole, and its gossip calls all others failed.
+    // Its log stays complete, but its gossip marks all others as failed.
     network.cut(returning, Cut::Gossip);
     within(async || {
         let members = cluster.servers[returning].get("/v1/agent/members").await;
@@ -234,7 +234,8 @@ async fn a_leader_that_returns_from_a_partition_keeps_the_sessions_of_healthy_ag
     cluster.servers[old].kill();
     network.cut(old, Cut::Off);
     network.heal(returning);
-    // A ping, as from any member, ends the silence by which it would know that it is cut off.
+    // A ping, as if from any member, ends the silence from which the server would infer that it is
+    // partitioned.
     let ping = r"printf '\0\201\245SeqNo\1' >/dev/udp/$0/8301";
     let target = cluster.servers[returning].ip.to_string();
     let mut words: Vec<_> = client.behind.iter().map(String::as_str).collect();
@@ -244,7 +245,7 @@ async fn a_leader_that_returns_from_a_partition_keeps_the_sessions_of_healthy_ag
         cluster.servers[third].leader().await == format!("{target}:8300")
     })
     .await;
-    // By the time that it has acted on the real failure, it would have on the others.
+    // Once it has acted on the real failure, it would also have acted on the false ones.
     let leader = &cluster.servers[returning];
     within(async || {
         let path = format!("/v1/health/node/{}", cluster.servers[old].name);

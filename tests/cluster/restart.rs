@@ -39,12 +39,12 @@ async fn state(server: &Server) -> Vec<Value> {
 
 #[tokio::test]
 async fn a_lock_and_a_service_outlast_ten_restarts_and_end_with_a_stop() {
-    // A busy machine may take longer for a restart than the shortened timers of gossip allow.
+    // On a busy machine, a restart may take longer than the shortened gossip timers allow.
     let cluster = TestCluster::start_with(1, &[PATIENT]).await;
     let (server, mut client) = (&cluster.servers[0], cluster.client("c1", 9));
     let web = json!({"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}});
     within(async || client.put("/v1/agent/service/register", &web).await.is_ok()).await;
-    // This session also ends if the service's check is ever critical or missing.
+    // This session is also invalidated if the service's check is ever critical or missing.
     let session = json!({"Checks": ["serfHealth", "service:web"]});
     within(async || client.put("/v1/session/create", &session).await.is_ok()).await;
     // The restarts follow each other so closely that the holder may miss the agent many times in a row.

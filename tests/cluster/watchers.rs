@@ -1,7 +1,7 @@
 //! Every change reaches every watcher: a blocking query never sleeps through a committed write.
 //!
-//! [`Watchers`] records writes and blocking queries during the run of `history`. The tests below stage
-//! each way of losing a server once.
+//! [`Watchers`] records writes and blocking queries during the `history` test. The tests below
+//! cover each way of losing a server once.
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -19,24 +19,24 @@ use crate::support::cluster::{PATIENT, Server, TestCluster, within};
 use crate::support::network::{Cut, Network};
 
 const KEY: &str = "/v1/kv/watched";
-/// Longest time for which a query may miss a write. It is 2 s on a quiet machine; a paused process
-/// and the hold of a server that has just started add to that.
+/// Maximum time for which a query may miss a write. It is 2 s on an idle machine; a frozen process
+/// and the RPC hold of a newly started server add to that.
 const LAG_MAX: Duration = Duration::from_secs(8);
-/// Pause between two writes, and after a failed request.
+/// Delay between two writes, and after a failed request.
 const PAUSE: Duration = Duration::from_millis(100);
 
 fn http(ip: Ipv4Addr, limit: Duration) -> HttpClient {
     HttpClient::new(format!("{ip}:8500").parse().unwrap(), None, limit)
 }
 
-/// Reads the key, with a blocking query unless `index` is 0. Gives the key's modify index.
+/// Reads the key, with a blocking query unless `index` is 0, and returns its modify index.
 async fn read(ip: Ipv4Addr, mode: &str, index: u64) -> Result<u64, RequestError> {
     let path = format!("{KEY}?{mode}&index={index}&wait=60s");
     let entries: Value = http(ip, Duration::from_secs(70)).get(&path).await?;
     Ok(entries[0]["ModifyIndex"].as_u64().unwrap())
 }
 
-/// Writes a new value. Gives an index that is committed now, and not below that of the write.
+/// Writes a new value, and returns a committed index that is at least that of the write.
 async fn write(ip: Ipv4Addr) -> Option<u64> {
     let http = http(ip, Duration::from_secs(1));
     http.put(KEY, &json!(rand::random::<u64>())).await.ok()?;
@@ -54,7 +54,7 @@ async fn write_eventually(agent: &Server) -> u64 {
     index.unwrap()
 }
 
-/// A blocking query for an index above `index`, whatever its answer was.
+/// A blocking query for an index above `index`, regardless of its result.
 #[derive(Debug)]
 struct Query {
     ip: Ipv4Addr,
@@ -63,7 +63,7 @@ struct Query {
     ended: Instant,
 }
 
-/// The history of one key that is written all the time, and watched at every agent.
+/// The history of one key that is written continuously and watched on every agent.
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
     /// Indexes of the key, each with a time at which it was committed.
@@ -72,8 +72,8 @@ pub(super) struct Watchers {
 }
 
 impl Watchers {
-    /// Writes and watches at the agents at `ips` for as long as `goes_on`, and then until every
-    /// watcher has seen the last write.
+    /// Writes and watches on the agents at `ips` while `keep_running` returns true, and then until
+    /// every watcher has seen the last write.
     pub(super) async fn run(&self, ips: &[Ipv4Addr], goes_on: impl Fn() -> bool) {
         let last = std::cell::Cell::new(None);
         let writer = async {
@@ -112,7 +112,7 @@ impl Watchers {
         tokio::join!(writer, join_all(watchers));
     }
 
-    /// Demands that each query has ended, with an answer or an error, soon after a newer commit.
+    /// Asserts that each query returned, with a result or an error, soon after a newer commit.
     pub(super) fn assert_none_slept(self) {
         let (commits, queries) = (self.commits.take(), self.queries.take());
         let lag = |query: &Query| {
@@ -130,13 +130,13 @@ impl Watchers {
     }
 }
 
-/// Awaits `queries` at `agent`. Causes `fault` once the agent holds `count` blocking queries.
+/// Awaits `queries`, and injects `fault` once `agent` holds `count` blocking queries.
 fn during<T>(
     (agent, count): (&Server, u64),
     queries: impl Future<Output = T>,
     fault: impl Future<Output = ()>,
 ) -> impl Future<Output = T> {
-    // Boxed before the future is made, which would else hold both several times over.
+    // Box both futures first; the returned future would otherwise hold several copies of each.
     let mut queries = Box::pin(queries);
     let disturb = Box::pin(async move {
         within(async || agent.figure("herald_http_blocked_reads").await >= Some(count)).await;
@@ -156,7 +156,7 @@ fn during<T>(
 
 #[tokio::test]
 async fn blocking_queries_end_when_their_server_loses_the_others() {
-    // A read that waits for the hold is too late.
+    // With this hold timeout, a read that waits for it fails the test.
     let hold = r#"-hcl=performance { rpc_hold_timeout = "60s" }"#;
     for offset in [0, 1] {
         let mut cluster = TestCluster::start_with(3, &[PATIENT, hold]).await;
@@ -218,8 +218,8 @@ async fn reads_fail_soon_at_a_client_agent_that_hears_no_server() {
     write_eventually(&client).await;
 }
 
-/// Cuts each server off from the other two in turn, while `agent` still reaches it, and demands that
-/// a blocking query at `agent` gets the next write without an error.
+/// Partitions each server from the other two in turn, while `agent` can still reach it, and asserts
+/// that a blocking query on `agent` gets the next write without an error.
 async fn follows_through_partitions(network: &Network, cluster: &TestCluster, agent: &Server) {
     let ips: Vec<_> = cluster.servers.iter().map(|server| server.ip).collect();
     within(async || agent.put(&format!("{KEY}?dc=dc1"), &json!(0)).await.is_ok()).await;

@@ -1,4 +1,4 @@
-//! Names, reads and writes of another datacenter, at a server and at a client agent.
+//! DNS queries, reads and writes for a remote datacenter, through a server and a client agent.
 
 use hyper::Method;
 use hyper::body::Bytes;

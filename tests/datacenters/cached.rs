@@ -1,4 +1,4 @@
-//! `?cached`: an agent goes on answering when the servers that it asked are gone.
+//! `?cached`: an agent keeps responding after its servers are gone.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use herald_client::http::Method;
 
 use super::*;
 
-/// Gives `X-Cache`, `Age`, `X-Consul-Index` and the body of a read that must succeed.
+/// Sends a read that must succeed, and returns `X-Cache`, `Age`, `X-Consul-Index` and the body.
 async fn read(agent: &Server, path: &str) -> (String, Option<u64>, u64, String) {
     let (headers, body): (_, Value) = agent.http().read(Method::GET, path, "").await.expect(path);
     let header = |name: &str| headers.get(name).map(|it| it.to_str().unwrap());

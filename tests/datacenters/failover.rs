@@ -1,4 +1,4 @@
-//! Names and prepared queries that fail over.
+//! Failover of DNS names and prepared queries to other datacenters.
 
 use hyper::Method;
 
@@ -11,7 +11,8 @@ async fn three() -> [TestCluster; 3] {
     all
 }
 
-/// Waits until each agent answers `web` from datacenter `number`. No answer meanwhile is without an address.
+/// Waits until each agent resolves `web` from datacenter `number`, and asserts that every answer
+/// meanwhile has an address.
 async fn moves_to(agents: [&Server; 2], number: u8) {
     for agent in agents {
         within(async || {
@@ -80,7 +81,7 @@ async fn a_name_fails_over_and_back_without_a_failed_lookup() {
     put_web(server, 1, "passing", meta()).await;
     moves_to(agents, 1).await;
 
-    // The name keeps its failover without an instance.
+    // The name keeps its failover setting after its last instance is gone.
     server
         .put("/v1/catalog/deregister", &json!({"Node": "vm1"}))
         .await

@@ -61,7 +61,7 @@ async fn put_web(server: &Server, number: u8, status: &str, meta: Value) {
     server.put("/v1/catalog/register", &body).await.unwrap();
 }
 
-/// Sums an answer up: its code, its records, and the numbers of its extended errors.
+/// Summarises a response: its RCODE, its records and its extended error codes.
 fn summary(answer: &Answer) -> String {
     let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
     let errors = errors.map(|(code, _)| format!("EDE{code}"));
@@ -72,12 +72,12 @@ fn summary(answer: &Answer) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// Asks a question, and sums the answer up.
+/// Sends a DNS query and summarises the response.
 async fn told(agent: &Server, question: &str) -> String {
     summary(&agent.ask(question).await)
 }
 
-/// Gives the text of the error that a read must end with.
+/// Sends a read that must fail, and returns the error message.
 async fn refusal(agent: &Server, path: &str) -> String {
     agent.get(path).await.unwrap_err().to_string()
 }

@@ -1,4 +1,4 @@
-//! The WAN pool: who may enter it, who is dismissed, and its keys.
+//! The WAN pool: admission, forced removal, and keyring operations.
 
 use hyper::Method;
 

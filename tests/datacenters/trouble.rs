@@ -1,4 +1,4 @@
-//! Another datacenter whose servers die, freeze, and come back.
+//! A remote datacenter whose servers die, freeze and recover.
 
 use nix::sys::signal::Signal;
 
@@ -11,7 +11,7 @@ async fn a_read_goes_on_at_the_next_server_whichever_one_fails() {
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &[]), datacenter(2, 3, &[]));
     join(&[&dc1, &dc2]).await;
     let (server, client) = (&dc1.servers[0], client(&dc1, &[]).await);
-    // Each server fails once, so the one that is being asked does too.
+    // Each server fails once, so the one in use does too.
     for (place, signal) in [
         (0, Signal::SIGKILL),
         (1, Signal::SIGSTOP),
@@ -118,7 +118,7 @@ async fn followed_names_outlive_their_datacenter_and_others_fail_without_nxdomai
         within(async || both(agent).await == ["NOERROR 10.2.0.1", "NXDOMAIN"]).await;
     }
 
-    // A server that starts while the other datacenter is away still knows of it.
+    // A server that starts while the remote datacenter is down still knows about it.
     dc2.servers[0].kill();
     dc1.servers[0].terminate().await;
     dc1.servers[0].start();
@@ -126,7 +126,7 @@ async fn followed_names_outlive_their_datacenter_and_others_fail_without_nxdomai
     assert_eq!(told(&dc1.servers[0], NAMES[0]).await, "SERVFAIL EDE22");
 }
 
-/// Lists the WAN members that `server` calls failed.
+/// Returns the WAN members that `server` considers failed.
 async fn failed(server: &Server) -> Vec<String> {
     let members = server.get("/v1/agent/members?wan=1").await.unwrap();
     let members = members.as_array().unwrap().iter();
@@ -142,7 +142,7 @@ async fn restart(cluster: &mut TestCluster) {
     cluster.elects().await;
 }
 
-/// Starts two datacenters, and kills the second one. Returns once the first one calls it failed.
+/// Starts two datacenters, stops the second, and waits until the first considers it failed.
 async fn one_of_two_failed() -> (TestCluster, TestCluster) {
     let quick = [r#"-hcl=gossip_wan { probe_interval = "200ms" probe_timeout = "100ms" }"#];
     let (dc1, mut dc2) = tokio::join!(datacenter(1, 1, &quick), datacenter(2, 1, &quick));

@@ -49,7 +49,7 @@ async fn with_recursors(recursors: &[SocketAddr], timeout: &str) -> TestAgent {
     agent(config, &[("db", "www.example")]).await
 }
 
-/// Sums an answer up: its code, the number of aliases, the records, and the owner of the SOA.
+/// Summarises a response: its RCODE, the number of CNAMEs, the records, and the owner of the SOA.
 fn summary(answer: &Answer) -> String {
     let (records, message) = (answer.data(), &answer.message);
     let aliases = message.answers.len() - records.len();
@@ -182,7 +182,8 @@ async fn chains_lead_to_the_recursors_and_back() {
         if asks(query, "www.") {
             return Some(addresses(query, &["192.0.2.7"]));
         }
-        // A public zone points into the catalog, whose domain the recursor takes for missing.
+        // A public zone points into the catalog's domain, which the recursor reports as
+        // nonexistent.
         let mut response = denial(query);
         let target = RData::CNAME(CNAME("web.service.consul.".parse().unwrap()));
         response.add_answer(Record::from_rdata(
@@ -218,7 +219,7 @@ async fn an_alias_waits_for_a_slow_recursor_and_past_a_dead_one() {
 
 #[tokio::test]
 async fn an_alias_whose_target_is_not_answered_is_servfail() {
-    // The recursor's timeout ends the one, and that of the chain the other.
+    // The first case hits the recursor timeout, the second the timeout of the whole chain.
     for timeout in ["100ms", "60s"] {
         let agent = with_recursors(&[scripted(|_| None).await], timeout).await;
         let answer = agent.ask("db.service.consul A").await;

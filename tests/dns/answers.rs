@@ -1,4 +1,4 @@
-//! Registered over HTTP, asked over DNS, through real sockets.
+//! Services registered over HTTP and resolved over DNS, through real sockets.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ use herald_client::dns::{Answer, Question, ask, ask_pipelined};
 use crate::support::agent::{LIMIT, TestAgent};
 use crate::support::eventually;
 
-/// Three passing instances of `web` on 10.0.0.1 to 10.0.0.3, ports 8001 to 8003.
+/// Registers three passing instances of `web` on 10.0.0.1 to 10.0.0.3, ports 8001 to 8003.
 async fn register_web(agent: &TestAgent) {
     for number in 1..=3 {
         agent
@@ -25,7 +25,7 @@ async fn register_web(agent: &TestAgent) {
     }
 }
 
-/// One node `dual` elsewhere with one instance of `db`, both with IPv6 addresses.
+/// Registers an external node `dual` with one instance of `db`, both with IPv6 addresses.
 async fn register_dual(agent: &TestAgent) {
     agent
         .register_in_catalog(json!({"Node": "dual", "Address": "2001:db8::1",
@@ -238,7 +238,7 @@ mod rfc8020 {
         eventually(async || !client.ask("n1.node.consul A").await.data().is_empty()).await;
         eventually(async || is_nxdomain(&client.ask("web.consul A").await)).await;
         server.stop().await;
-        // Once the list of datacenters is too old to be trusted, their names fail.
+        // Once the datacenter list is too stale, names in unknown datacenters return SERVFAIL.
         let unknown = "web.service.dc9.consul A";
         eventually(async || client.ask(unknown).await.code() == ResponseCode::ServFail).await;
         assert!(is_nxdomain(&client.ask("web.consul A").await));
@@ -489,7 +489,7 @@ async fn a_second_agent_on_the_port_fails_and_names_it() {
         text.contains("127.0.0.1") && text.contains(&port.to_string()),
         "{text}"
     );
-    // The first one goes on as if nothing had been.
+    // The first agent is unaffected.
     register_web(&first).await;
     assert_eq!(first.ask("web.service.consul A").await.data().len(), 3);
     first.stop().await;
@@ -532,7 +532,7 @@ async fn workers_rank_above_the_other_threads_where_the_system_allows_it() {
     } else {
         own
     };
-    // No other agent of this process has this step.
+    // No other agent in this process uses this priority.
     let agent = TestAgent::with(r#"{"dns_config": {"worker_priority": 3}}"#).await;
     eventually(async || {
         let mut tasks = std::fs::read_dir("/proc/self/task").unwrap().flatten();

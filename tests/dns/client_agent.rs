@@ -1,4 +1,4 @@
-//! DNS on a client agent: answered with the help of servers once, and from memory from then on.
+//! DNS on a client agent: a name is fetched from a server once, then answered from memory.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ impl Pair {
         Self::with(json!({})).await
     }
 
-    /// With these settings of DNS at the client.
+    /// Starts both agents, with this `dns_config` on the client.
     async fn with(dns_config: Value) -> Self {
         let server = TestAgent::settled().await;
         let content = json!({"server": false, "dns_config": dns_config}).to_string();
@@ -32,7 +32,7 @@ impl Pair {
         let path = format!("/v1/agent/join/{}", server.lan());
         let joined = put(client.http_address(), &path, "").await;
         assert_eq!(joined.status, 200, "{}", joined.text());
-        // Its own node comes last.
+        // Wait for the client's own node, which appears last.
         eventually(async || client.ask("c1.node.consul A").await.data().len() == 1).await;
         Self { server, client }
     }
@@ -42,7 +42,7 @@ impl Pair {
         self.server.register_in_catalog(body).await;
     }
 
-    /// Sorted data of the answers.
+    /// Queries the client and returns the sorted record data.
     async fn data(&self, question: &str) -> Vec<String> {
         let mut data = self.client.ask(question).await.data();
         data.sort();
@@ -53,7 +53,7 @@ impl Pair {
         eventually(async || self.data(question).await == expected).await;
     }
 
-    /// A figure of the client.
+    /// Returns the value of one of the client's metrics.
     async fn figure(&self, name: &str) -> f64 {
         let path = "/v1/agent/metrics?format=prometheus";
         let text = get(self.client.http_address(), path).await.text();
@@ -130,7 +130,7 @@ async fn the_first_question_for_any_name_is_answered_as_by_the_server() {
         let glue = |answer: &Answer| answer.message.additionals.len();
         assert_eq!(glue(&found), glue(&expected), "{question}");
         let shown = |answer: &Answer| {
-            // The serial of the SOA is the time.
+            // The SOA serial is a timestamp, so compare only the record count.
             let data = answer.data();
             let mut data: Vec<_> = if question.ends_with("SOA") {
                 vec![data.len().to_string()]
@@ -230,7 +230,7 @@ async fn without_servers_what_was_seen_is_answered_and_marked_as_stale() {
             "{question}"
         );
     }
-    // What nobody has asked for before may exist.
+    // A name that was never cached may exist, so it must not be NXDOMAIN.
     for question in [
         "other.service.consul A",
         "other.node.consul A",
@@ -249,7 +249,7 @@ async fn a_flood_of_random_names_pushes_nothing_out() {
     pair.register("web1", "10.0.0.1", json!({"Service": "web"}))
         .await;
     assert_eq!(pair.data("web.service.consul A").await, ["10.0.0.1"]);
-    // Flood until there were more denials than the negative cache holds.
+    // Flood until there have been more NXDOMAIN responses than the negative cache holds.
     let mut denials = 0;
     for batch in 0..1_000 {
         let names: Vec<_> = (0..40)

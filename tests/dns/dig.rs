@@ -1,4 +1,5 @@
-//! The real `dig` (bind9-dnsutils) against a running agent: what operators type must work as it is.
+//! Runs the real `dig` (bind9-dnsutils) against an agent: the commands that operators type must
+//! work unchanged.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -9,7 +10,7 @@ use tokio::process::Command;
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-/// What `dig` prints.
+/// Runs `dig` and returns its output.
 async fn dig(server: SocketAddr, arguments: &str) -> String {
     let output = Command::new("dig")
         .args([
@@ -27,7 +28,7 @@ async fn dig(server: SocketAddr, arguments: &str) -> String {
     String::from_utf8(output.expect("dig is installed").stdout).unwrap()
 }
 
-/// An agent with three instances of `web`, whose own node is registered.
+/// Starts an agent with three instances of `web`, and waits until its own node is registered.
 async fn agent() -> TestAgent {
     let agent = TestAgent::start().await;
     for number in 1..=3 {
@@ -44,7 +45,8 @@ async fn agent() -> TestAgent {
     agent
 }
 
-/// Questions, and lines that their answers must have; blanks in lines stand for any blanks.
+/// Runs each query and asserts that its output has the expected lines, ignoring differences in
+/// whitespace.
 async fn check(cases: &[(&str, &[&str])]) {
     let agent = agent().await;
     for (arguments, expected) in cases {
@@ -57,7 +59,7 @@ async fn check(cases: &[(&str, &[&str])]) {
             let found = squeezed.iter().any(|have| have.contains(line));
             assert!(found, "dig {arguments}: {line:?} is missing in\n{output}");
         }
-        // dig asks for recursion by itself; anything else that it warns of is a mistake of ours.
+        // `dig` requests recursion by default. Any other warning is a bug in herald.
         let complains = output
             .replace("WARNING: recursion requested", "")
             .contains("WARNING");

@@ -1,4 +1,4 @@
-//! `explain`: that it gives the true reasons, and that it never disagrees with DNS.
+//! DNS `explain`: it reports the true reasons, and never disagrees with the DNS server.
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ fn check(id: &str, status: Status, service: Option<&str>) -> Check {
     }
 }
 
-/// A catalog whose answers are explained; each registration takes the next index, from 1.
+/// A catalog to explain queries against. Each registration takes the next index, starting at 1.
 struct World {
     writer: Writer,
     sources: Sources,
@@ -102,7 +102,7 @@ impl World {
         self.writer.apply(vec![(index, command)]).unwrap();
     }
 
-    /// `count` passing instances with addresses of their own.
+    /// Registers `count` passing instances with distinct addresses.
     fn fill(&mut self, count: u8) {
         for number in 1..=count {
             let node = node(&format!("n{number:02}"), &format!("10.0.0.{number}"));
@@ -117,7 +117,7 @@ impl World {
         explainer.explain(&asked).await
     }
 
-    /// Ids of those included, and the reasons of the others.
+    /// Returns the IDs of the included instances, and the reasons why the others were excluded.
     async fn instances(&self, question: &str) -> (Vec<String>, Vec<String>) {
         let explanation = self.explain(question).await;
         let instances = explanation.instances.unwrap();
@@ -375,7 +375,7 @@ mod limits {
 mod rules {
     use super::*;
 
-    /// Question, rule, response code, and a part of the meaning.
+    /// Each line has a query, its rule, its RCODE, and a fragment of its meaning.
     const RULES: &str = r#"
 web.service.consul A | service | NOERROR | instances of service "web"
 v1.web.service.dc1.consul A | tag | NOERROR | with tag "v1"
@@ -516,7 +516,7 @@ www.example A | static zone | SERVFAIL | zone example.
     }
 }
 
-/// Registers what the tests through sockets ask about.
+/// Starts an agent with the instances that the socket tests query.
 async fn agent() -> TestAgent {
     let content = json!({"dns_config": {"service_ttl": {"web": "5s"}}});
     let agent = TestAgent::with(&content.to_string()).await;
@@ -683,7 +683,7 @@ async fn names_in_zone_files_are_answered_from_them() {
     agent.stop().await;
 }
 
-/// Runs `herald explain` and gives its exit code and output.
+/// Runs `herald explain` and returns its exit code, stdout and stderr.
 async fn command(agent: &TestAgent, arguments: &[&str]) -> (i32, String, String) {
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_herald"));
     command
@@ -699,7 +699,7 @@ async fn command(agent: &TestAgent, arguments: &[&str]) -> (i32, String, String)
     (code, text(output.stdout), text(output.stderr))
 }
 
-/// What changes from run to run: indexes, and the time in the SOA record.
+/// Masks what varies between runs: indexes, timestamps and the SOA serial.
 fn steady(text: &str) -> String {
     let index = regex::Regex::new(r"index \d+").unwrap();
     let serial = regex::Regex::new(r"hostmaster\.consul\. \d+").unwrap();

@@ -1,4 +1,4 @@
-//! Recursors that are silent, old or unequal, and the cache in front of them.
+//! Recursors that are unresponsive, outdated or inconsistent, and the cache in front of them.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -29,17 +29,17 @@ async fn using(recursors: &[SocketAddr], dns_config: Value) -> TestAgent {
     TestAgent::with(&json!({"recursors": recursors, "dns_config": dns_config}).to_string()).await
 }
 
-/// Starts a recursor that has all names.
+/// Starts a recursor that resolves every name.
 async fn inside() -> SocketAddr {
     scripted(|query| Some(addresses(query, &INSIDE))).await
 }
 
-/// Starts a recursor that denies all names.
+/// Starts a recursor that returns NXDOMAIN for every name.
 async fn public() -> SocketAddr {
     scripted(|query| Some(denial(query))).await
 }
 
-/// Starts a recursor that denies all names until the flag is set.
+/// Starts a recursor that returns NXDOMAIN until the returned flag is set.
 async fn changing() -> (SocketAddr, Arc<AtomicBool>) {
     let exists = Arc::new(AtomicBool::new(false));
     let seen = Arc::clone(&exists);
@@ -194,7 +194,7 @@ async fn a_client_over_tcp_reaches_a_recursor_that_has_only_tcp() {
     let is_inside =
         async |question| agent.ask_as(Transport::Tcp, plain(question)).await.data() == INSIDE;
     assert!(is_inside("db.example A").await);
-    // A client over UDP finds it silent, which must not last.
+    // A UDP query marks the recursor as unresponsive, which must be temporary.
     agent.ask("udp.example A").await;
     within(async || is_inside("later.example A").await).await;
     agent.stop().await;
@@ -272,7 +272,8 @@ async fn ttls_have_limits() {
     for (config, positive, negative) in [(json!({}), 3_600, 30), (limits, DAY, 7)] {
         let (recursor, exists) = changing().await;
         let agent = using(&[recursor], config).await;
-        // Over TCP the client never repeats its query, so the answer is not an older one.
+        // Over TCP the client never retries, so the response cannot come from the cache with a
+        // lower TTL.
         let denied = agent.ask_as(Transport::Tcp, plain("a.example A")).await;
         assert_eq!(negative_ttl(&denied), negative);
         exists.store(true, Relaxed);
@@ -345,7 +346,7 @@ async fn the_extended_error_of_a_recursor_is_passed_on() {
     agent
         .register(json!({"Name": "db", "Address": "bogus.example"}))
         .await;
-    // The second denial comes from the cache.
+    // The second NXDOMAIN comes from the cache.
     for name in [
         "bogus.example",
         "blocked.example",

@@ -1,4 +1,5 @@
-//! Names outside the zones. The recursor is another agent with static zones, or a socket that is silent.
+//! Forwarding of names outside herald's zones. The recursor is another agent with static zones, or
+//! a socket that never responds.
 
 use std::fmt::Write as _;
 use std::net::{SocketAddr, UdpSocket};
@@ -58,7 +59,7 @@ async fn count(agent: &TestAgent, metric: &str) -> u64 {
         .sum()
 }
 
-/// Makes a prepared query that has the name of its service.
+/// Creates a prepared query with the same name as its service.
 async fn prepare_query(agent: &TestAgent, service: &str) {
     let body = json!({"Name": service, "Service": {"Service": service}}).to_string();
     assert_eq!(
@@ -117,7 +118,7 @@ async fn answers_and_denials_are_relayed_and_then_come_from_the_cache() {
         count(&agent, "recursor_lookups_total{outcome=\"cached\"}").await,
         6
     );
-    // With the recursor gone, only an answer with a TTL is still there.
+    // Once the recursor is gone, only answers with a nonzero TTL remain available.
     assert_eq!(agent.ask("brief.example A").await.data(), ["192.0.2.7"]);
     upstream.stop().await;
     assert_eq!(agent.ask("www.example A").await.data(), ["192.0.2.7"]);
@@ -269,7 +270,8 @@ async fn a_dead_recursor_holds_a_bounded_number_of_queries_and_no_own_name() {
     let (_socket, dead) = silent();
     let agent = using(&[dead], json!({"recursor_timeout": "60s"})).await;
     prepare_query(&agent, "web").await;
-    // More than the slow path has room for, and behind them names that take the fast and the slow path.
+    // More queries than the slow path can hold, followed by local names on the fast and the slow
+    // path.
     let names = (0..1_500).map(|it| format!("n{it}.example."));
     let own = ["web.service.consul.", "web.query.consul."].map(str::to_owned);
     let mut stream = tokio::net::TcpStream::connect(agent.dns()).await.unwrap();

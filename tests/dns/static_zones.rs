@@ -173,7 +173,7 @@ async fn the_catalog_keeps_its_domain_within_a_static_zone() {
     agent.stop().await;
 }
 
-/// Writes down all that the RFCs fix of an answer.
+/// Formats the parts of a response that the RFCs prescribe.
 fn essence(answer: Answer) -> String {
     let mut message: Message = answer.message;
     if message.truncation {

@@ -1,4 +1,4 @@
-//! The zone of a running server. `tests/shipping/secondaries` gives it to the real name servers.
+//! Zone transfers from a running server. The end-to-end tests cover real secondary name servers.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,7 +19,7 @@ async fn serial(agent: &TestAgent) -> u32 {
     agent.ask("consul SOA").await.serial().unwrap()
 }
 
-/// Gives the first message of a transfer, which holds all of a small zone.
+/// Returns the first message of a transfer, which holds the whole of a small zone.
 async fn transfer(agent: &TestAgent) -> herald_client::dns::Answer {
     agent
         .ask_as(Transport::Tcp, "consul AXFR".parse().unwrap())
@@ -34,7 +34,7 @@ async fn primary(transfer_keys: Value) -> TestAgent {
     agent
 }
 
-/// Receives a NOTIFY; gives it with its serial and its sender.
+/// Receives a NOTIFY, and returns it with its serial and its sender.
 async fn notified(socket: &UdpSocket) -> (Message, u32, SocketAddr) {
     let mut buffer = [0; 512];
     let (length, sender) = tokio::time::timeout(LIMIT, socket.recv_from(&mut buffer))
@@ -89,7 +89,7 @@ async fn strangers_and_client_agents_transfer_nothing() {
 
 #[tokio::test]
 async fn a_reload_puts_the_serial_above_that_of_a_secondary_and_the_settings_into_the_zone() {
-    // The secondary holds the zone of an earlier cluster, whose serial ran far ahead of the time.
+    // The secondary holds the zone of an earlier cluster, whose serial ran far ahead of the clock.
     let ahead = u32::try_from(clock::since_epoch().as_secs()).unwrap() + 100_000_000;
     let zones = Directory::new();
     zones.write(

@@ -1,4 +1,4 @@
-//! Pools with keys.
+//! Encrypted pools and key rotation.
 
 use herald_gossip::keyring::{Key, Keyring};
 use herald_gossip::pool::KeyReport;
@@ -23,7 +23,7 @@ async fn ask(node: &Node, operation: KeyOperation) -> KeyReport {
     node.pool.keys(operation, 0).await.unwrap()
 }
 
-/// All of `members` members answered, and did it.
+/// Returns whether all `members` members responded with success.
 fn all_done(report: &KeyReport, members: usize) -> bool {
     report.members == members
         && report.answers.len() == members
@@ -87,7 +87,7 @@ async fn keys_are_rotated_over_all_members_and_kept() {
         assert_eq!(answer.primary, base64(2));
     }
     assert_eq!(Keyring::load(&file).unwrap(), ring(2));
-    // Packets went on all the while.
+    // No packet failed to decrypt during the rotation.
     nodes[0].pool.fire("x", b"", false).await.unwrap();
     let undecrypted = "herald_gossip_dropped_total{pool=\"lan\",reason=\"key\"}";
     for node in &nodes {

@@ -1,4 +1,4 @@
-//! Strangers who send what they should not.
+//! Hostile peers: garbage, slow streams and connection floods.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use herald_types::MemberStatus::Alive;
 use super::{Node, setup};
 use crate::support::eventually;
 
-/// Random octets from a seed, so that a failure can be repeated.
+/// Seeded random bytes, so that a failure can be reproduced.
 struct Noise(u64);
 
 impl Noise {
@@ -27,7 +27,7 @@ impl Noise {
         (0..count).map(|_| self.next().to_le_bytes()[3]).collect()
     }
 
-    /// One of the first octets that mean something, then noise.
+    /// Returns a plausible message type followed by random bytes.
     fn message(&mut self) -> Vec<u8> {
         let length = usize::try_from(self.next() % 600).unwrap();
         let mut octets = self.octets(length);
@@ -44,7 +44,7 @@ async fn connect_from(ip: [u8; 4], to: SocketAddr) -> std::io::Result<TcpStream>
     socket.connect(to).await
 }
 
-/// Whether the other side closes, or has closed, within the time of a test.
+/// Returns whether the peer closes the stream within 10 s.
 async fn is_closed(stream: &mut TcpStream) -> bool {
     let mut rest = Vec::new();
     let read = stream.read_to_end(&mut rest);
@@ -65,7 +65,7 @@ async fn noise_changes_nothing() {
     for sent in 1..=4_000 {
         let octets = noise.message();
         stranger.send_to(&octets, nodes[0].address()).await.unwrap();
-        // No faster than they are read: what the kernel drops tests nothing.
+        // Send no faster than the node reads: packets that the kernel drops test nothing.
         if sent % 100 == 0 {
             let expected = start + f64::from(sent) * 0.9;
             eventually(async || nodes[0].figure(received) >= expected).await;
@@ -76,7 +76,7 @@ async fn noise_changes_nothing() {
             .await
             .unwrap();
         let octets = noise.message();
-        // It may close before it has read all.
+        // The node may close the stream before it has read everything.
         let _ = stream.write_all(&octets).await;
         let _ = stream.shutdown().await;
         assert!(is_closed(&mut stream).await, "seed {seed}");
@@ -95,11 +95,11 @@ async fn noise_changes_nothing() {
 async fn one_that_cannot_be_read_is_told_so() {
     let node = setup("a", 115).start();
     let mut stream = TcpStream::connect(node.address()).await.unwrap();
-    // A message type that streams do not know.
+    // A message type that is not valid on a stream.
     stream.write_all(&[0x63, 1, 2, 3]).await.unwrap();
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await.unwrap();
-    // Compressed, as everything that this node sends.
+    // The response is compressed, like everything this node sends.
     assert_eq!(answer.first(), Some(&9), "{answer:?}");
     node.kill().await;
 }
@@ -141,7 +141,7 @@ async fn the_129th_stream_and_the_ninth_of_one_address_are_closed() {
     assert!(is_closed(&mut one_more).await);
     let too_many = "herald_gossip_streams_total{pool=\"lan\",end=\"too_many\"}";
     assert!((node.figure(too_many) - 2.0).abs() < f64::EPSILON);
-    // There is room again once they are gone.
+    // New streams are accepted again once these are closed.
     drop(open);
     let other = setup("b", 126).start();
     let target = [node.address().to_string()];

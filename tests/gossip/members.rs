@@ -1,4 +1,4 @@
-//! Who is in a pool, and who has gone.
+//! Membership: joining, leaving, failure detection and admission.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +39,8 @@ async fn one_of_five_that_dies_has_failed_for_the_others() {
         // On a busy machine, a live member may be suspected until it refutes that.
         eventually(async || node.alive() == ["b", "c", "d", "e"]).await;
     }
-    // Only the member that declares the death must have suspected it: the others may just be told.
+    // Only the member that declares the death must have suspected it: the others may just receive
+    // the broadcast.
     let suspicions = "herald_gossip_suspicions_total{pool=\"lan\"}";
     eventually(async || others.iter().any(|node| node.figure(suspicions) >= 1.0)).await;
     for node in others {
@@ -74,7 +75,7 @@ async fn one_that_returns_under_its_name_is_alive_again() {
     again.config.own.tags = tags(&[("of", "again")]);
     let again = again.start();
     again.join(&other).await;
-    // The new process begins with incarnation 1, which is old news: it must refute.
+    // The new process starts at incarnation 1, which is outdated, so it must refute its death.
     other.sees("a", Alive).await;
     eventually(async || *other.pool.members()[0].tags == tags(&[("of", "again")])).await;
     again.sees("b", Alive).await;
@@ -131,7 +132,7 @@ async fn a_name_stays_with_whoever_has_it() {
     }
 }
 
-/// A server of herald, which shares a pool with no server of Consul.
+/// Configures a herald server, which does not share a pool with Consul servers.
 fn herald_server(name: &str, last: u8) -> super::Setup {
     let own = Agent {
         node: name.parse().unwrap(),
@@ -158,7 +159,7 @@ async fn a_server_of_another_kind_keeps_others_out_only_while_it_answers() {
     let mut consul = setup("consul", 43);
     consul.config.own.tags = tags(&[("role", "consul"), ("dc", "dc1"), ("build", "1.8.7:")]);
     let mut client = setup("client", 44);
-    // It does not notice by itself who has gone.
+    // With this probe interval, the client does not detect failures itself.
     client.config.swim.probe_interval = Duration::from_secs(60);
     let (consul, client) = (consul.start(), client.start());
     client.join(&consul).await;
@@ -184,7 +185,7 @@ async fn a_machine_that_comes_back_under_another_name_need_not_wait_for_its_old_
         setup
     };
     let mut other = setup("other", 62);
-    // It does not notice by itself who has gone.
+    // With this probe interval, the node does not detect failures itself.
     other.config.swim.probe_interval = Duration::from_secs(60);
     let (old, other) = (named("old", 61).start(), other.start());
     old.join(&other).await;
@@ -268,7 +269,7 @@ async fn one_who_was_too_busy_to_answer_is_joined_again_after_about_a_second() {
     node.kill().await;
 }
 
-/// Joins nobody who says of himself what `role=test` members say.
+/// An admission policy that does not join pools with a `role=test` member.
 struct Shy;
 
 impl Admission for Shy {

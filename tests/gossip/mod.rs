@@ -1,4 +1,4 @@
-//! Pools over real sockets, each on an address of its own in 127.0.21.0/24.
+//! Gossip pools over real sockets, each member on its own address in 127.0.21.0/24.
 
 mod encryption;
 mod events;
@@ -23,20 +23,20 @@ use herald_types::MemberStatus;
 
 use crate::support::eventually;
 
-/// A pool with tasks of its own, so that it can be killed alone.
+/// A pool member with its own tasks, so that it can be killed independently.
 pub(crate) struct Node {
     pub(crate) pool: Pool,
     pub(crate) metrics: Metrics,
     tasks: Tasks,
 }
 
-/// How the next node is made.
+/// The configuration of a node that has not started yet.
 pub(crate) struct Setup {
     pub(crate) config: Config,
     pub(crate) admission: Arc<dyn Admission>,
 }
 
-/// A node named `name` on 127.0.21.`last`, with the timing of a fast network.
+/// Configures a node `name` on 127.0.21.`last`, with short timers.
 pub(crate) fn setup(name: &str, last: u8) -> Setup {
     let bind = SocketAddr::from(([127, 0, 21, last], 0));
     Setup {
@@ -110,7 +110,8 @@ impl Setup {
 }
 
 impl Node {
-    /// The nodes `names` on addresses from `first` on, joined through the first one.
+    /// Starts the nodes `names` on consecutive addresses from `first`, and joins them through the
+    /// first node.
     pub(crate) async fn cluster<const N: usize>(names: [&str; N], first: u8) -> [Self; N] {
         let mut last = first;
         let nodes = names.map(|name| {
@@ -133,19 +134,19 @@ impl Node {
         assert_eq!((joined.reached, joined.failed), (1, Vec::new()));
     }
 
-    /// What this node thinks of `name`.
+    /// Returns the status of `name`, as this node sees it.
     pub(crate) fn status_of(&self, name: &str) -> MemberStatus {
         let members = self.pool.members();
         let member = members.iter().find(|member| member.name == name);
         member.map_or(MemberStatus::None, |member| member.status)
     }
 
-    /// Waits until this node thinks that `name` is `status`.
+    /// Waits until this node sees `name` with `status`.
     pub(crate) async fn sees(&self, name: &str, status: MemberStatus) {
         eventually(async || self.status_of(name) == status).await;
     }
 
-    /// The names of the members that this node thinks alive.
+    /// Returns the names of the members that this node considers alive.
     pub(crate) fn alive(&self) -> Vec<String> {
         let members = self.pool.members();
         let alive = members
@@ -154,12 +155,12 @@ impl Node {
         alive.map(|member| member.name.clone()).collect()
     }
 
-    /// Ends it without a word to the others, as `kill -9` does.
+    /// Stops the node without leaving, as `kill -9` does.
     pub(crate) async fn kill(self) {
         assert!(self.tasks.stop(Duration::from_secs(10)).await);
     }
 
-    /// The value of a figure, 0 if it is not there.
+    /// Returns the value of a metric, or 0 if it is absent.
     pub(crate) fn figure(&self, line: &str) -> f64 {
         let text = self.metrics.text();
         let found = text.lines().find_map(|have| have.strip_prefix(line));
@@ -167,7 +168,7 @@ impl Node {
     }
 }
 
-/// Joins all `nodes` through the first, and waits until each sees all.
+/// Joins all `nodes` through the first, and waits until they all see each other.
 pub(crate) async fn connect(nodes: &[Node]) {
     let (first, others) = nodes.split_first().expect("there are nodes");
     for node in others {

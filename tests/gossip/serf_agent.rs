@@ -1,4 +1,4 @@
-//! One pool of this program and real serf agents.
+//! A pool of herald nodes and real serf agents.
 
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::process::Output;
@@ -15,19 +15,19 @@ use super::{Node, setup};
 
 const PROGRAM: &str = "serf";
 
-/// What a real agent may take: it probes once a second, and a suspect has three.
+/// Timeout for a real agent, which probes once a second and suspects a member for three.
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// A running serf agent; ended with this value.
+/// A running serf agent, killed on drop.
 struct SerfAgent {
     process: Process,
-    /// Where it gossips, and where it takes commands.
+    /// The gossip address; `commands` is the RPC address.
     gossip: SocketAddr,
     commands: SocketAddr,
     directory: Directory,
 }
 
-/// Waits until `holds`, as long as a real agent may take.
+/// Polls `condition` until it returns true, with a timeout that suits a real agent.
 async fn in_time(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let poll = async {
         while !holds().await {
@@ -38,14 +38,15 @@ async fn in_time(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     held.unwrap_or_else(|_| panic!("{what} within {PATIENCE:?}"));
 }
 
-/// A port of `ip` that nobody has: serf takes no port 0.
+/// Returns a free port on `ip`, since serf does not accept port 0.
 fn free(ip: IpAddr) -> SocketAddr {
     let listener = TcpListener::bind((ip, 0)).unwrap();
     listener.local_addr().unwrap()
 }
 
 impl SerfAgent {
-    /// An agent named `name` on 127.0.21.`last`, ready for commands. Its events go to a file.
+    /// Starts an agent `name` on 127.0.21.`last`, and waits until it accepts commands. It writes
+    /// its events to a file.
     async fn start(name: &str, last: u8, more: &[&str]) -> Self {
         Self::start_at(name, free([127, 0, 21, last].into()), more).await
     }
@@ -54,7 +55,7 @@ impl SerfAgent {
         let directory = Directory::new();
         let commands = free(gossip.ip());
         let events = directory.0.join("events");
-        // The payload has no line end of its own.
+        // The payload has no trailing newline.
         let handler = format!(
             "user=echo \"$SERF_USER_EVENT $(cat)\" >> {}",
             events.display()
@@ -96,7 +97,7 @@ impl SerfAgent {
         output.expect("the command ends in time").unwrap()
     }
 
-    /// The same for commands that must succeed; what they print.
+    /// Runs a command that must succeed, and returns its output.
     async fn ask(&self, command: &str, arguments: &[&str]) -> String {
         let output = self.run(command, arguments).await;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -113,25 +114,25 @@ impl SerfAgent {
         found.unwrap_or_default()
     }
 
-    /// Waits until it shows `name` as `status`.
+    /// Waits until serf shows `name` with `status`.
     async fn sees(&self, name: &str, status: &str) {
         let what = format!("serf shows {name} as {status}");
         in_time(&what, async || self.member(name).await["status"] == status).await;
     }
 
-    /// The events that it has heard.
+    /// Returns the events that serf has received.
     fn events(&self) -> String {
         let events = self.directory.0.join("events");
         std::fs::read_to_string(events).unwrap_or_default()
     }
 
-    /// Ends it without a word to the others.
+    /// Kills the agent without a leave.
     fn kill(mut self) {
         self.process.kill().unwrap();
     }
 }
 
-/// A node of this program and an agent of serf in one pool.
+/// Starts a herald node and a serf agent in one pool.
 async fn pair(last: u8) -> (Node, SerfAgent) {
     let node = setup("h", last).start();
     let serf = SerfAgent::start("s", last + 1, &[]).await;
@@ -182,7 +183,7 @@ async fn both_see_each_other_with_tags_events_and_distances() {
         serf.member("h").await["tags"]["of"] == "other"
     })
     .await;
-    // Each has measured the other.
+    // Each has measured its distance to the other.
     in_time("serf knows a distance", async || {
         serf.run("rtt", &["h", "s"]).await.status.success()
     })
@@ -202,7 +203,7 @@ async fn each_sees_that_the_other_was_killed_and_came_back() {
     let place = serf.gossip;
     serf.kill();
     in_time("serf has failed", async || node.status_of("s") == Failed).await;
-    // A failed name stays with its address.
+    // A failed member's name stays bound to its address.
     let join = format!("-join={}", node.address());
     let serf = SerfAgent::start_at("s", place, &[&join]).await;
     node.sees("s", Alive).await;
@@ -226,7 +227,7 @@ async fn each_sees_that_the_other_has_left() {
     let (node, serf) = pair(160).await;
     serf.ask("leave", &[]).await;
     in_time("serf has left", async || node.status_of("s") == Left).await;
-    // A name that has left may come back from elsewhere.
+    // A member that has left may return at another address.
     let serf = SerfAgent::start("s", 162, &[&format!("-join={}", node.address())]).await;
     node.sees("s", Alive).await;
     serf.sees("h", "alive").await;
@@ -259,7 +260,7 @@ async fn a_failed_member_is_declared_gone_from_either_side() {
     serf.kill();
 }
 
-/// The keys that serf lists, and how many members have each.
+/// Returns the keys that serf lists, and how many members have each.
 async fn keys(serf: &SerfAgent) -> Vec<(String, String)> {
     let listed = serf.ask("keys", &["-list"]).await;
     let lines = listed.lines().filter(|line| line.ends_with(']'));
@@ -280,13 +281,13 @@ async fn keys_are_rotated_from_either_side() {
     let serf = SerfAgent::start("s", 171, &[&encrypt, &join]).await;
     node.sees("s", Alive).await;
     serf.sees("h", "alive").await;
-    // By serf's commands: the new key on all, in use, the old one gone.
+    // With serf's commands: install the new key, use it, and remove the old one.
     let second = key(2).to_base64();
     serf.ask("keys", &["-install", &second]).await;
     serf.ask("keys", &["-use", &second]).await;
     serf.ask("keys", &["-remove", &key(1).to_base64()]).await;
     assert_eq!(keys(&serf).await, [(second, "[2/2]".to_owned())]);
-    // And once more by this program's.
+    // Rotate again, this time from herald.
     for operation in [
         KeyOperation::Install(key(3).octets().to_vec()),
         KeyOperation::Use(key(3).octets().to_vec()),
@@ -302,7 +303,7 @@ async fn keys_are_rotated_from_either_side() {
     }
     let third = key(3).to_base64();
     assert_eq!(keys(&serf).await, [(third, "[2/2]".to_owned())]);
-    // A stranger with the first key is out.
+    // A node with only the first key cannot join.
     let stranger = setup("x", 172).keyring(Keyring::new(key(1))).start();
     let joined = stranger.pool.join(&[serf.address()], false).await;
     assert_eq!(joined.reached, 0, "{joined:?}");

@@ -1,4 +1,4 @@
-//! What a pool remembers over a restart.
+//! Serf snapshots: what a pool persists across a restart.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use herald_types::MemberStatus::{Alive, Failed, Left};
 use super::{Node, setup};
 use crate::support::eventually;
 
-/// A node `a` that remembers in `directory`; on `address`, if it was there before.
+/// Starts a node `a` with its snapshot in `directory`, on `address` if it is restarting.
 fn remembering(
     directory: &Directory,
     last: u8,
@@ -33,12 +33,12 @@ async fn one_that_was_killed_rejoins_whom_it_knew() {
         other.join(&first).await;
     }
     eventually(async || first.alive().len() == 3).await;
-    // The clock of events goes with it, so that what it has heard does not come again.
+    // The event clock is persisted too, so that old events are not delivered again.
     let mut heard = first.pool.events();
     others[0].pool.fire("old", b"", false).await.unwrap();
     eventually(async || heard.try_recv().is_ok()).await;
     let [gone, other] = others;
-    // A failed name stays with its address.
+    // A failed member's name stays bound to its address.
     let address = Some(first.address());
     first.kill().await;
     gone.kill().await;
@@ -67,7 +67,7 @@ async fn one_that_has_left_rejoins_only_if_it_is_told_to() {
     assert!(content.lines().any(|line| line == "leave"), "{content}");
     let alone = remembering(&directory, 100, None, false);
     assert_eq!(alone.alive(), ["a"]);
-    // It knows nobody whom it could join.
+    // It has no peers to rejoin.
     alone.kill().await;
     std::fs::write(directory.0.join("serf/local.snapshot"), content).unwrap();
     let back = remembering(&directory, 100, None, true);

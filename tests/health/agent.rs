@@ -1,4 +1,4 @@
-//! An agent whose checks run: registered over HTTP, followed over DNS.
+//! An agent that runs its checks: registered over HTTP, observed over DNS.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use crate::support::eventually;
 use crate::support::http::{get, put};
 use crate::support::peers::{Peer, answer};
 
-/// `status output` of a check, as the agent shows it.
+/// Returns a check's `status output`, as the agent reports it.
 async fn check(agent: &TestAgent, id: &str) -> String {
     let checks = agent.http.get::<Value>("/v1/agent/checks").await.unwrap();
     let text = |name| checks[id][name].as_str().unwrap_or_default().to_owned();
@@ -27,7 +27,7 @@ async fn instances(agent: &TestAgent, name: &str) -> usize {
     answer.message.answers.len()
 }
 
-/// A web server that is up or down, and counts how often it was asked.
+/// Starts a web server that can be switched up or down, and counts its requests.
 async fn switchable() -> (Peer, Arc<AtomicBool>, Arc<AtomicUsize>) {
     let up = Arc::new(AtomicBool::new(true));
     let asked = Arc::new(AtomicUsize::new(0));
@@ -62,7 +62,7 @@ async fn an_instance_leaves_dns_with_its_check_and_comes_back() {
     eventually(async || instances(&agent, "hello.service.consul.").await == 0).await;
     let critical = format!("critical HTTP GET {url}: 500 Internal Server Error Output: down");
     assert_eq!(check(&agent, "service:hello1").await, critical);
-    // Registered again, as many clients do all the time, it keeps its status.
+    // Registering again, as many clients do constantly, keeps the status.
     agent.register(service).await;
     assert_eq!(check(&agent, "service:hello1").await, critical);
     up.store(true, Ordering::Relaxed);
@@ -103,7 +103,7 @@ async fn the_catalog_has_the_reason_why_a_new_service_fails() {
 async fn a_check_with_only_a_path_asks_its_service() {
     let agent = TestAgent::start().await;
     let (peer, _, _) = switchable().await;
-    // Quarkus registers so.
+    // Quarkus registers its checks this way.
     agent
         .register(json!({
             "Name": "web", "Address": "127.0.0.1", "Port": peer.address.port(),
@@ -197,7 +197,7 @@ async fn programs_are_refused_unless_they_are_allowed_and_nothing_is_registered(
         "Name": "web", "Check": {"Args": ["/bin/sh", "-c", "echo ran; exit 1"], "Interval": "1s"},
     });
     let text = "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true";
-    // What is allowed for the agent's own files is not allowed for others.
+    // `enable_local_script_checks` covers only the agent's own files, not the API.
     for content in ["{}", r#"{"enable_local_script_checks": true}"#] {
         let agent = TestAgent::with(content).await;
         let address = agent.http_address();

@@ -1,4 +1,4 @@
-//! How many runs may be in flight, and what is counted.
+//! Limits on concurrent check runs, and their metrics.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use herald_types::{Meta, NodeId, Status};
 use crate::support::eventually;
 use crate::support::peers::{Peer, answer, nobody};
 
-/// The services and checks of a node, without an agent around them.
+/// A node's local services and checks, without an agent.
 struct Node {
     local: Local,
     metrics: Metrics,
@@ -76,7 +76,7 @@ impl Node {
         state.check(&id.parse().unwrap()).unwrap().check.status
     }
 
-    /// The value of a line of the metrics.
+    /// Returns the value of a metric.
     fn figure(&self, line: &str) -> Option<String> {
         let text = self.metrics.text();
         let mut lines = text.lines();
@@ -100,7 +100,7 @@ async fn no_more_runs_are_in_flight_than_allowed() {
     .await;
     let (open, seen) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let (own_open, own_seen) = (Arc::clone(&open), Arc::clone(&seen));
-    // Hangs until the check goes.
+    // Hangs until the check disconnects.
     let peer = Peer::start(None, move |mut stream| {
         let (open, seen) = (Arc::clone(&own_open), Arc::clone(&own_seen));
         async move {
@@ -120,7 +120,7 @@ async fn no_more_runs_are_in_flight_than_allowed() {
         node.figure("herald_check_runs_in_flight").as_deref(),
         Some("3")
     );
-    // Those that go make room for others, as many as there were.
+    // Each removed check frees a slot for another, but never beyond the limit.
     for number in 0..10 {
         let id = format!("c{number}").parse().unwrap();
         node.local.deregister_check(&id).await.unwrap();

@@ -1,5 +1,4 @@
-//! Programs in containers: through a server that answers as the engine does, and through the
-//! engine itself.
+//! Docker checks, against a fake engine and against the real one.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -31,8 +30,8 @@ async fn run(socket: &Path, settings: Settings) -> Report {
     run_with(config, settings).await
 }
 
-/// An engine that has the container `web`, in which every program says its first argument, warns on
-/// standard error, and ends with the code that is its second.
+/// A fake engine with the container `web`. Every program in it prints its first argument, writes a
+/// warning to stderr, and exits with its second argument as the code.
 struct Engine {
     tasks: Tasks,
     socket: PathBuf,
@@ -67,7 +66,7 @@ impl Drop for Engine {
     }
 }
 
-/// Answers in the engine's shapes (API 1.41).
+/// Builds a response in the format of the engine's API 1.41.
 fn reply(request: &str) -> Vec<u8> {
     let (head, body) = request.split_once("\r\n\r\n").unwrap_or((request, ""));
     let mut words = head.split(' ');
@@ -125,11 +124,11 @@ async fn without_an_engine_the_check_is_critical() {
     assert_critical(&report, "dial unix /no/such/docker.sock");
 }
 
-/// A container of the real engine; it goes with the test.
+/// A container in the real engine, removed on drop.
 struct Container(String);
 
 impl Container {
-    /// Starts one from a static busybox alone; a reason if that cannot be.
+    /// Starts a container with only a static busybox, or returns why it cannot.
     fn start() -> Result<Self, String> {
         let busybox = ["/bin/busybox", "/usr/bin/busybox"]
             .into_iter()

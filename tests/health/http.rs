@@ -1,4 +1,4 @@
-//! HTTP and HTTPS.
+//! HTTP and HTTPS checks.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -160,7 +160,7 @@ async fn of_a_body_without_end_only_the_first_octets_are_read() {
     assert_eq!(report.status, Status::Passing);
     assert!(report.output.ends_with(&"x".repeat(4_096)));
     assert!(report.output.len() < 4_200);
-    // The connection is given up, not read to its end.
+    // The check closes the connection instead of reading to the end.
     is_gone.recv().await.unwrap();
 }
 
@@ -179,7 +179,7 @@ async fn a_body_of_one_octet_at_a_time_takes_no_longer_than_the_time_out() {
     check.timeout = Duration::from_millis(1_500);
     let report = tokio::time::timeout(Duration::from_secs(10), run(check)).await;
     let report = report.unwrap();
-    // The head has decided; the body is shown as far as it came.
+    // The status line has decided the result; the output has the part of the body that arrived.
     assert_eq!(report.status, Status::Passing);
     assert!(
         report.output.contains("200 OK Output: x"),
@@ -192,7 +192,7 @@ async fn a_body_of_one_octet_at_a_time_takes_no_longer_than_the_time_out() {
 async fn a_head_that_does_not_come_or_does_not_end_is_critical() {
     let silent = Peer::start(None, |mut stream| async move {
         read_request(&mut stream).await;
-        // Until the check has gone.
+        // Block until the check disconnects.
         let _ = stream.read(&mut [0]).await;
     })
     .await;

@@ -1,4 +1,4 @@
-//! gRPC health protocol and HTTP/2 ping.
+//! gRPC health checks and HTTP/2 ping checks.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use herald_types::Status;
 use super::{assert_critical, run, run_with, said, settings};
 use crate::support::peers::{Accepted, Identity, Peer, answer, nobody};
 
-/// What the health server of the tests says about each service.
+/// Returns the test server's health status for a service, or a gRPC error code.
 fn status_of(service: &[u8]) -> Result<u8, &'static str> {
     match service {
         b"" | b"web" => Ok(1),
@@ -23,7 +23,7 @@ fn status_of(service: &[u8]) -> Result<u8, &'static str> {
     }
 }
 
-/// A gRPC server with the health service.
+/// Serves the gRPC health service on a connection.
 async fn serve_health(stream: Accepted) {
     let Ok(mut connection) = h2::server::handshake(stream).await else {
         return;
@@ -33,7 +33,8 @@ async fn serve_health(stream: Accepted) {
             let (message, headers) = read_call(request).await;
             assert_eq!(headers.get("content-type").unwrap(), "application/grpc");
             assert_eq!(headers.get("te").unwrap(), "trailers");
-            // Prefix, then field 1 with its length, which is left out where empty.
+            // Skip the prefix, then the tag and length of field 1. The field is omitted if it is
+            // empty.
             let service = message.get(7..).unwrap_or_default();
             let head = Response::builder().header("content-type", "application/grpc");
             let mut trailers = HeaderMap::new();
@@ -47,7 +48,7 @@ async fn serve_health(stream: Accepted) {
                     trailers.insert("grpc-status", "0".parse().unwrap());
                     body.send_trailers(trailers).unwrap();
                 }
-                // Without a message, the outcome stands among the headers.
+                // Without a message, the status is sent in the headers.
                 Err(code) => {
                     let head = head.header("grpc-status", code);
                     let head = head.header("grpc-message", "no such thing");
@@ -55,7 +56,7 @@ async fn serve_health(stream: Accepted) {
                 }
             }
         };
-        // The connection moves on only while it is asked for the next request.
+        // The h2 connection only makes progress while it is polled.
         tokio::select! {
             () = call => {}
             _ = std::future::poll_fn(|context| connection.poll_closed(context)) => return,

@@ -1,4 +1,4 @@
-//! Health checks by behaviour: each runner against a real peer, and an agent whose checks run.
+//! Health checks: each runner against a real target, and an agent that runs its checks.
 
 mod agent;
 mod bounds;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use herald_health::{AliasTarget, Mechanism, Probe, Report, Runner, RunnerConfig, Settings};
 use herald_types::Status;
 
-/// For checks that are no aliases.
+/// A stub for checks that are not aliases.
 struct NoProbe;
 
 impl Probe for NoProbe {
@@ -22,7 +22,7 @@ impl Probe for NoProbe {
     }
 }
 
-/// Settings of a check with time enough for a busy machine.
+/// Returns check settings with a timeout long enough for a busy machine.
 fn settings(fill: impl FnOnce(&mut Settings)) -> Settings {
     let mut settings = Settings {
         interval: Duration::from_secs(10),
@@ -33,7 +33,7 @@ fn settings(fill: impl FnOnce(&mut Settings)) -> Settings {
     settings
 }
 
-/// One run, with at most 4,096 octets of output.
+/// Runs a check once, with at most 4,096 bytes of output.
 async fn run(settings: Settings) -> Report {
     run_with(RunnerConfig::default(), settings).await
 }
@@ -43,7 +43,7 @@ async fn run_with(config: RunnerConfig, settings: Settings) -> Report {
     Runner::new(config).run(&mechanism, 4_096, &NoProbe).await
 }
 
-/// `status output`.
+/// Formats a report as `status output`.
 fn said(report: &Report) -> String {
     format!("{} {}", report.status, report.output)
 }

@@ -1,4 +1,4 @@
-//! TCP and UDP.
+//! TCP and UDP checks.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ async fn a_tcp_peer_that_is_not_there_is_critical() {
 
 #[tokio::test]
 async fn a_tcp_peer_that_never_answers_takes_no_longer_than_the_time_out() {
-    // A queue of connections that is full: further ones are neither accepted nor refused.
+    // Fill the accept backlog, so that further connections are neither accepted nor refused.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();

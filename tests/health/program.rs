@@ -1,4 +1,4 @@
-//! Programs and services of the operating system.
+//! Script checks and OS service checks.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -23,14 +23,14 @@ fn shell(script: &str) -> Settings {
     program(&["/bin/sh", "-c", script])
 }
 
-/// Process ids that a script has written into a file, one a line, once there are `count`.
+/// Waits until a script has written `count` process IDs to a file, one per line, and returns them.
 async fn written(file: &Path, count: usize) -> Vec<String> {
     let read = || std::fs::read_to_string(file).unwrap_or_default();
     eventually(async || read().lines().count() >= count).await;
     read().lines().map(str::to_owned).collect()
 }
 
-/// Whether a process runs; one that has ended but was not waited for does not.
+/// Returns whether a process is running. A zombie does not count.
 fn runs(id: &str) -> bool {
     let status = std::fs::read_to_string(PathBuf::from("/proc").join(id).join("stat"));
     status.is_ok_and(|text| !text.contains(") Z "))
@@ -108,7 +108,7 @@ async fn programs_do_not_get_the_tokens_and_sockets_of_their_agent() {
     eventually(async || output().await.contains("CONSUL_HTTP_ADDR=here")).await;
     let output = output().await;
     for name in withheld {
-        // What else there is may be a secret of whoever runs the test.
+        // Do not print the output: the rest of the environment may contain secrets.
         assert!(!output.contains(&format!("{name}=")), "{name} is given");
     }
 }
@@ -169,7 +169,7 @@ async fn a_run_that_is_given_up_ends_its_program() {
 
 #[tokio::test]
 async fn a_service_that_the_system_does_not_run_is_critical() {
-    // Without a service manager, too, the output names what was asked for.
+    // The output names the service even if there is no service manager.
     let name = "herald-no-such-service";
     let report = run(settings(|settings| settings.os_service = name.to_owned())).await;
     assert_critical(&report, "service \"herald-no-such-service\"");

@@ -1,4 +1,4 @@
-//! `/v1/agent` by behaviour, through real sockets.
+//! The `/v1/agent` endpoints.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use crate::support::eventually;
 use crate::support::http::request;
 use crate::support::node::Node;
 
-/// A status and the whole text of an error.
+/// Asserts that a PUT fails with this status and exact message, and changes nothing.
 async fn refuses(node: &Node, path: &str, body: &str, status: u16, text: &str) {
     let state = async || {
         let services = node.get("/v1/agent/services").await.text();
@@ -187,7 +187,7 @@ mod services {
         let hash = first.header("X-Consul-ContentHash").unwrap().to_owned();
         assert_eq!(first.json()["ContentHash"], hash);
         assert_eq!((hash.len(), first.header("X-Consul-Index")), (16, None));
-        // A wrong hash is answered at once, the right one after the wait or with a change.
+        // A stale hash returns immediately. The current hash blocks until a change or the timeout.
         let wrong = node.get("/v1/agent/service/a%2Fb?hash=0&wait=60s").await;
         assert_eq!(wrong.header("X-Consul-ContentHash"), Some(&*hash));
         let path = format!("/v1/agent/service/a/b?hash={hash}&wait=1ms");
@@ -457,7 +457,7 @@ mod itself {
         assert_eq!(reply["Config"]["Datacenter"], "dc1");
         assert_eq!(reply["Config"]["NodeName"], "n1");
         assert_eq!(reply["Config"]["Server"], true);
-        // Nomad places jobs with services only where it is told a release from 1.8.0 on.
+        // Nomad only places jobs with services on nodes that report version 1.8.0 or later.
         assert_eq!(reply["Config"]["Version"], "1.8.7");
         assert_eq!(reply["Member"]["Name"], "n1");
         assert_eq!(reply["Meta"], json!({"consul-network-segment": ""}));

@@ -1,4 +1,4 @@
-//! The HTTP API by behaviour, through real sockets.
+//! The HTTP API, tested through real sockets.
 
 use std::io::Read as _;
 use std::net::SocketAddr;
@@ -22,6 +22,7 @@ fn web(node: &str, id: &str, tags: &[&str], status: &str) -> Value {
     })
 }
 
+/// Asserts that a PUT fails with 400 and changes nothing, and returns the error message.
 async fn refused(address: SocketAddr, path: &str, body: &str) -> String {
     let before = get(address, "/v1/catalog/nodes").await;
     let reply = put(address, path, body).await;
@@ -83,7 +84,8 @@ mod general_rules {
             .read_to_string(&mut text)
             .unwrap();
         assert_eq!(text, "[\"dc1\"]");
-        // A client that refuses every coding still gets its answer, after its write took effect.
+        // A client that rejects every content coding still gets a response, since a write has taken
+        // effect by then.
         let refuse = [("Accept-Encoding", "identity;q=0")];
         let reply = request(parts.address, "GET", "/v1/catalog/datacenters", &refuse, "").await;
         assert_eq!((reply.status, reply.text().as_str()), (200, "[\"dc1\"]"));
@@ -419,7 +421,7 @@ mod catalog {
             ("/v1/health/checks/web", format!("[{http}]")),
             ("/v1/health/state/any", format!("[{disk},{http}]")),
             ("/v1/health/state/warning", format!("[{disk}]")),
-            // Turned once, for one change.
+            // The tags are rotated once, for the one change.
             ("/v1/catalog/services", "{\"Web\":[\"b\",\"A\"]}".to_owned()),
         ] {
             assert_eq!(get(parts.address, path).await.text(), expected, "{path}");
@@ -548,7 +550,7 @@ mod bad_input {
         }
     }
 
-    /// A registration with something more.
+    /// Builds a registration body with extra fields.
     fn with(more: &str) -> String {
         format!(r#"{{"Node":"a","Address":"10.0.0.1",{more}}}"#)
     }
@@ -700,7 +702,7 @@ mod bad_input {
 mod blocking {
     use super::*;
 
-    /// A connection on which a read waits.
+    /// Starts a blocking query and returns its connection.
     async fn wait(address: SocketAddr, path: String) -> Connection {
         let mut connection = Connection::open(address).await;
         let text = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");

@@ -1,5 +1,5 @@
-//! What clients of the HTTP API rely on without saying so: proxies that keep connections, libraries
-//! that compare answers, programs that ask for what is not there or is elsewhere.
+//! Undocumented behaviour that HTTP clients rely on: proxies that reuse connections, libraries that
+//! compare responses, and programs that request missing features or other datacenters.
 
 use std::net::SocketAddr;
 
@@ -27,7 +27,7 @@ mod unread_bodies {
         )
     }
 
-    /// Requests whose bodies no handler reads, with the status that each gets.
+    /// Requests whose bodies no handler reads, with their expected status.
     const REQUESTS: [(&str, &str, u16); 8] = [
         ("GET /v1/catalog/nodes", "", 200),
         ("PUT /v1/agent/check/pass/x", "", 404),
@@ -57,13 +57,13 @@ mod unread_bodies {
                 with_length(target, fields, &"x".repeat(60_000)),
                 chunked,
             ] {
-                // The next one in the same segment, and after the answer.
+                // Pipeline the next request in the same segment.
                 kept.send((request.clone() + NEXT).as_bytes()).await;
                 let reply = kept.reply().await.expect(target);
                 assert_eq!(reply.status, status, "{target}");
                 assert_eq!(reply.header("Connection"), None, "{target}");
                 assert_eq!(kept.reply().await.expect(target).status, 200, "{target}");
-                // The body later than the header.
+                // Send the body separately from the header.
                 let (head, body) = request.split_once("\r\n\r\n").unwrap();
                 kept.send(format!("{head}\r\n\r\n").as_bytes()).await;
                 kept.send((body.to_owned() + NEXT).as_bytes()).await;
@@ -78,7 +78,7 @@ mod unread_bodies {
         let parts = Parts::start().await;
         for request in [
             with_length("PUT /v1/nope", "", &"x".repeat(70_000)),
-            // The rest of it never comes.
+            // The rest of this body never arrives.
             "PUT /v1/nope HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{}".to_owned(),
         ] {
             let mut connection = Connection::open(parts.address).await;
@@ -240,7 +240,7 @@ mod watches {
             for (now, last) in now.iter().zip(&last) {
                 assert_ne!(now, last, "{id} {port}");
             }
-            // What changes nothing wakes nobody.
+            // An identical registration leaves the list unchanged.
             add(id, port).await;
             assert_eq!(lists().await, now);
             last = now;

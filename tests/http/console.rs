@@ -1,6 +1,6 @@
-//! The data and the files of the console, `herald status` and `herald history`, on one agent.
+//! The web console's data and assets, `herald status` and `herald history`, on a single agent.
 //!
-//! `cluster::console` has several agents, and `shipping/console` the pages in a browser.
+//! Other tests cover the console with several agents, and its pages in a browser.
 
 use std::process::Stdio;
 
@@ -14,7 +14,7 @@ use crate::support::agent::TestAgent;
 use crate::support::eventually;
 use crate::support::http::{get, request};
 
-/// Makes the registration of the instance of `service` on `node`, with one check.
+/// Builds the registration of an instance of `service` on `node`, with one check.
 pub(crate) fn instance(service: &str, node: &str, status: &str, output: &str) -> Value {
     json!({
         "Node": node, "Address": "10.0.0.1", "Service": {"Service": service, "Port": 80},
@@ -46,7 +46,7 @@ async fn read(agent: &TestAgent, path: &str) -> Value {
     serde_json::from_str(&timeless(&reply.text())).unwrap()
 }
 
-/// Replaces each time by as many `T`.
+/// Masks each timestamp with `T`s.
 fn timeless(text: &str) -> String {
     let time = Regex::new(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d{3})?Z").unwrap();
     let masked = time.replace_all(text, |found: &regex::Captures<'_>| match found.get(1) {
@@ -56,7 +56,7 @@ fn timeless(text: &str) -> String {
     masked.into_owned()
 }
 
-/// Gives one field of each row.
+/// Returns one field of each row.
 pub(crate) fn column(rows: &Value, name: &str) -> Vec<Value> {
     let rows = rows.as_array().unwrap().iter();
     rows.map(|row| row[name].clone()).collect()

@@ -1,4 +1,4 @@
-//! Where nodes are in the network: said, shown, and used to order what is read.
+//! Network coordinates: updating them, reading them, and sorting results by distance.
 
 use std::net::SocketAddr;
 
@@ -22,7 +22,7 @@ async fn register(address: SocketAddr, node: &str, status: &str) {
     assert_eq!((reply.status, reply.text().as_str()), (200, "true"));
 }
 
-/// This many seconds away from where a coordinate starts.
+/// Builds a coordinate for `node` that is `seconds` away from the origin.
 fn at(node: &str, seconds: impl Into<Value>) -> Value {
     let seconds = seconds.into();
     json!({"Node": node, "Segment": "", "Coord": {
@@ -33,7 +33,7 @@ async fn locate(address: SocketAddr, location: &Value) -> Reply {
     put(address, "/v1/coordinate/update", &location.to_string()).await
 }
 
-/// Waits until the node is where it was said to be.
+/// Updates a node's coordinate and waits until it is visible.
 async fn located(address: SocketAddr, location: &Value) {
     let reply = locate(address, location).await;
     assert_eq!((reply.status, reply.body.len()), (200, 0));
@@ -45,7 +45,7 @@ async fn located(address: SocketAddr, location: &Value) {
     .await;
 }
 
-/// Nodes `a` to `d`, of which `d` is nearest to `b` and nobody knows where `c` is.
+/// Registers nodes `a` to `d`. `d` is nearest to `b`, and `c` has no coordinate.
 async fn world() -> Parts {
     let parts = Parts::start().await;
     for node in ["a", "b", "c", "d"] {
@@ -191,7 +191,7 @@ mod coordinate {
 mod near {
     use super::*;
 
-    /// The nodes of the rows of a list.
+    /// Returns the node name of each row, separated by spaces.
     fn nodes(reply: &Reply) -> String {
         let rows = reply.json();
         let rows = rows.as_array().unwrap().iter();
@@ -236,7 +236,7 @@ mod near {
     async fn equal_distances_keep_their_order() {
         let parts = world().await;
         register(parts.address, "e", "passing").await;
-        // As far on the other side as `d` is on this one.
+        // `e` is as far from `b` as `d` is, in the opposite direction.
         located(parts.address, &at("e", 0)).await;
         let reply = get(parts.address, "/v1/catalog/nodes?near=b").await;
         assert_eq!(nodes(&reply), "b d e a c");

@@ -1,5 +1,4 @@
-//! Filters (`?filter=`) on every read that has them, through real sockets. The grammar and the
-//! operators have tests of their own beside the code.
+//! `?filter=` on every endpoint that supports it. Unit tests cover the grammar and the operators.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +16,7 @@ async fn register(address: SocketAddr, body: Value) {
     assert_eq!((reply.status, reply.text().as_str()), (200, "true"));
 }
 
-/// Two nodes with an instance of `web` each, and `db` on the first.
+/// Registers two nodes with an instance of `web` each, and `db` on the first.
 async fn fill(address: SocketAddr) {
     for (node, ip, rack, version, status) in [
         ("n-a", "10.0.0.1", "1", "v1", "passing"),
@@ -52,7 +51,7 @@ async fn read(address: SocketAddr, path: &str, filter: &str) -> Reply {
     get(address, &format!("{path}{mark}filter={}", encode(filter))).await
 }
 
-/// The field `pointer` of each row.
+/// Returns the field at `pointer` of each row.
 fn column(reply: &Reply, pointer: &str) -> Vec<String> {
     assert_eq!(reply.status, 200, "{}", reply.text());
     let rows = reply.json();
@@ -149,7 +148,7 @@ async fn a_list_of_services_is_filtered_by_their_instances_and_shows_the_tags_of
     ] {
         let reply = read(parts.address, path, filter).await;
         let mut shown = reply.json();
-        // Their order tells of changes.
+        // The order of tags depends on the order of changes.
         for tags in shown.as_object_mut().unwrap().values_mut() {
             let tags = tags.as_array_mut().unwrap();
             tags.sort_by_key(ToString::to_string);
@@ -241,7 +240,7 @@ async fn a_bad_filter_is_refused_everywhere_with_the_reason() {
         let start = format!("{prefix}1:3 (2): no match found, expected: ");
         assert_eq!(reply.status, 400, "{path}");
         assert!(reply.text().starts_with(&start), "{}", reply.text());
-        // An empty one is none.
+        // An empty filter means no filter.
         let reply = read(parts.address, &path, "").await;
         assert_eq!(reply.status, 200, "{path}");
     }
@@ -263,7 +262,7 @@ async fn a_read_without_filter_refuses_one() {
     assert_eq!(reply.text(), text);
 }
 
-/// A connection on which a filtered read waits for a change after `index`.
+/// Starts a filtered blocking query at `index`, and returns its connection.
 async fn wait(address: SocketAddr, path: &str, filter: &str, index: u64) -> Connection {
     let mut connection = Connection::open(address).await;
     let filter = encode(filter);
@@ -277,7 +276,7 @@ async fn wait(address: SocketAddr, path: &str, filter: &str, index: u64) -> Conn
 async fn a_waiting_read_misses_no_change_inside_its_selection() {
     let parts = Parts::start().await;
     fill(parts.address).await;
-    // Each of these rows enters the selection through another part of the catalog.
+    // Each row starts to match through a change to a different part of the catalog.
     for (path, filter, change) in [
         (
             "/v1/catalog/service/web",

@@ -1,5 +1,5 @@
-//! The bounds of the HTTP API: what floods, drips and lies get, and that the next good request is
-//! answered.
+//! Limits of the HTTP server: how it responds to floods, slow clients and malformed requests, and
+//! that it still serves the next valid request.
 
 use std::time::Duration;
 

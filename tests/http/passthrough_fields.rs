@@ -1,4 +1,5 @@
-//! What is registered over HTTP comes back as it was given, also where herald has no use for it.
+//! Passthrough fields: what is registered over HTTP is returned unchanged, even if herald does not
+//! use it.
 
 use serde_json::{Value, json};
 
@@ -36,7 +37,7 @@ async fn fields_without_effect_are_shown_as_they_were_registered() {
     assert_eq!(shown["Locality"], locality);
     assert_eq!(shown["Connect"], json!({"Native": true}));
     assert_eq!(shown["Meta"], json!({}));
-    // Where nothing was said, nothing is.
+    // Fields that were not registered stay absent.
     let shown = first(&parts, "/v1/health/service/db").await["Service"].clone();
     assert_eq!(
         (&shown["Meta"], &shown["Connect"]),
@@ -45,7 +46,7 @@ async fn fields_without_effect_are_shown_as_they_were_registered() {
     assert!(shown.get("SocketPath").is_none() && shown.get("Locality").is_none());
 }
 
-/// A service that is the proxy of another one, as its agent describes it.
+/// Returns the `Proxy` object of a sidecar proxy, and a service definition that contains it.
 fn proxy() -> (Value, Value) {
     let said = json!({
         "DestinationServiceName": "web", "LocalServicePort": 8080, "Mode": "direct",
@@ -75,7 +76,7 @@ async fn what_a_service_says_as_a_proxy_is_shown_in_the_catalog() {
     );
     let row = first(&parts, "/v1/health/service/web-proxy").await;
     assert_eq!(row["Service"]["Proxy"], said);
-    // A value of another kind is refused by its name.
+    // A value of the wrong type is rejected, and the error names the field.
     let body = json!({"Node": "a", "Address": "10.0.0.1", "Service":
         {"Service": "x", "Proxy": {"Upstreams": [], "LocalServicePort": "80"}}});
     let reply = put(parts.address, "/v1/catalog/register", &body.to_string()).await;

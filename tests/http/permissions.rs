@@ -1,4 +1,4 @@
-//! No path of the HTTP API goes past the authorizer.
+//! Every path of the HTTP API goes through the authorizer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
@@ -17,7 +17,7 @@ const BODY: &str = r#"{"Node": "x", "Address": "10.0.0.1", "Coord": {"Vec": [0,0
 /// A valid prepared query.
 const QUERY: &str = r#"{"Name": "q", "Service": {"Service": "web"}}"#;
 
-/// Knows the token `root`, and the token `guest` until it is revoked.
+/// An authorizer that accepts the token `root`, and the token `guest` until it is revoked.
 #[derive(Debug, Default)]
 struct Tokens {
     revoked: AtomicBool,
@@ -32,7 +32,7 @@ impl Authorizer for Tokens {
     }
 }
 
-/// Finds the paths below `/v1` in the source, so that a new one is tested too.
+/// Extracts the `/v1` paths from the source, so that new routes are tested too.
 fn paths() -> Vec<String> {
     let route = Regex::new(r#"\.(?:read|write|methods)(_below)?\(\s*"(/v1/[^"]*)""#).unwrap();
     let mut paths = Vec::new();

@@ -1,6 +1,6 @@
 //! `/v1/prometheus/sd` on one agent.
 //!
-//! `client_servers` asks a client agent, and `shipping/consumers` has Prometheus scrape the targets.
+//! Other tests query a client agent, and have a real Prometheus scrape the targets.
 
 use serde_json::{Value, json};
 
@@ -19,7 +19,7 @@ async fn groups(agent: &TestAgent, query: &str) -> Vec<Value> {
     reply.json().as_array().unwrap().clone()
 }
 
-/// Gives one label of each group, with spaces between them.
+/// Returns one label of each target group, joined by spaces.
 async fn labels(agent: &TestAgent, query: &str, name: &str) -> String {
     let (groups, name) = (groups(agent, query).await, format!("__meta_consul_{name}"));
     let values = groups

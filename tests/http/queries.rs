@@ -57,13 +57,13 @@ async fn create(agent: &TestAgent, query: Value) -> String {
     reply.json()["ID"].as_str().unwrap().to_owned()
 }
 
-/// Makes a query for `db` with more conditions.
+/// Builds a query for the service `db` with extra conditions.
 fn of_db(name: &str, mut conditions: Value) -> Value {
     conditions["Service"] = "db".into();
     json!({"Name": name, "Service": conditions})
 }
 
-/// Gives the ports of a result in its order; they are the numbers of the nodes.
+/// Returns the ports of a result, in order. Each port is its node's number.
 fn ports(reply: &Reply) -> Vec<u64> {
     let result = reply.json();
     let rows = result["Nodes"].as_array().unwrap().iter();
@@ -107,7 +107,7 @@ async fn a_query_is_created_shown_replaced_and_deleted_at_any_agent() {
         assert_eq!(listed.json(), json!([shown]));
         assert_eq!(read(agent, &path).await.json(), json!([shown]));
         assert_eq!(read(agent, "/one/explain").await.json()["Query"], shown);
-        // A client sends back what it has read.
+        // Clients send back the query that they have read.
         shown["Service"]["Tags"] = json!(["none"]);
         let replaced = send(agent, "PUT", &path, &shown).await;
         assert_eq!((replaced.status, replaced.text().as_str()), (200, ""));
@@ -134,7 +134,7 @@ async fn a_query_is_created_shown_replaced_and_deleted_at_any_agent() {
 
 #[tokio::test]
 async fn http_and_dns_select_the_same_instances_at_any_agent() {
-    // Only the query decides about warnings.
+    // Only the query's own `OnlyPassing` decides whether warning instances are included.
     let server = server(r#"{"dns_config": {"only_passing": true}}"#).await;
     let client = client_of(
         &server,
@@ -355,7 +355,7 @@ async fn a_query_ends_with_its_session() {
     server.stop().await;
 }
 
-/// Lists wrong fields with what is said of them, where the query `taken` has this id.
+/// Returns invalid fields with their expected errors. `id` is the ID of the existing query `taken`.
 fn mistakes(id: &str) -> Vec<(&'static str, Value, &'static str)> {
     vec![
         ("Name", json!(""), "Must be bound to a session"),

@@ -1,9 +1,9 @@
-//! Compares the answers of a filled server and of its client agent with `tests/vectors/answers`.
+//! Compares the responses of a populated server and its client agent with `tests/vectors/answers`.
 //!
-//! In those files a line that begins with `> ` is a request, and the next line is its answer. Indexes
-//! and loopback addresses are masked. `HERALD_RECORD=BINARY` runs another build and records its
-//! answers; the present ones are those of def13aa, but for keys, the console, the newest kind of command and
-//! a client agent's list of servers.
+//! In those files, a line that starts with `> ` is a request and the next line is its response.
+//! Indexes and loopback addresses are masked. `HERALD_RECORD=BINARY` runs another build and records
+//! its responses. The current recordings are from commit def13aa, except for keys, the console, the
+//! newest command kind and a client agent's server list.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -22,7 +22,7 @@ use crate::support::agent::LIMIT;
 use crate::support::cluster::{Server, TestCluster, within};
 use crate::support::http::{get, put};
 
-/// Paths whose values depend on the machine or the moment: only their keys are compared.
+/// Paths whose values depend on the machine or the time: only their keys are compared.
 const VOLATILE: [&str; 6] = [
     "/self", "/host", "/version", "/metrics", "/digest", "/explain",
 ];
@@ -56,7 +56,7 @@ static MASKS: LazyLock<Vec<(Regex, &str)>> = LazyLock::new(|| {
 #[tokio::test]
 async fn a_server_and_its_client_agent_answer_as_recorded() {
     let id = |number| format!("-node-id=00000000-0000-4000-8000-00000000000{number}");
-    // A busy machine must not make either agent fail meanwhile.
+    // Keeps a busy machine from marking either agent as failed.
     let patient = "-hcl=gossip_lan { suspicion_mult = 100 }";
     let mut cluster = TestCluster::empty();
     cluster.add(1, &["-bootstrap", "-ui", patient, &id(1)]);
@@ -101,7 +101,7 @@ async fn fill(server: &Server, client: &Server) {
     .await;
 }
 
-/// Sends each request of a file; returns the answers that differ from the recorded ones.
+/// Sends each request in a file, and returns a diff against the recorded responses.
 async fn compare(file: &str, ask: impl AsyncFn(&str) -> String) -> String {
     let recorded = fs::read_to_string(vector(file)).unwrap();
     let lines: Vec<_> = recorded.lines().collect();
@@ -130,7 +130,7 @@ async fn ask_http(agent: &Server, path: &str) -> String {
         .map(|(name, value)| format!("{name}={value}").to_lowercase())
         .collect();
     headers.retain(|header| !header.starts_with("date=") && !header.starts_with("content-length="));
-    // This header is younger than the recordings.
+    // This header was added after the recordings were made.
     headers.retain(|header| header != "x-consul-default-acl-policy=allow");
     headers.sort();
     let body = if reply.status == 200 && VOLATILE.iter().any(|part| path.contains(part)) {
@@ -144,7 +144,7 @@ async fn ask_http(agent: &Server, path: &str) -> String {
     format!("{} [{}] {body}", reply.status, headers.join(", "))
 }
 
-/// Makes a call that is written as `Method {JSON}`.
+/// Makes the RPC call written as `Method {JSON}`, and formats its response.
 async fn ask_rpc(pool: &Pool, server: &Server, call: &str) -> String {
     let (method, request) = call.split_once(' ').unwrap();
     let mut body = Vec::new();
@@ -184,7 +184,7 @@ fn pack(value: &Value, writer: &mut Writer<'_>) {
     }
 }
 
-/// Shows a msgpack value like JSON, with the keys in their order on the wire.
+/// Formats a msgpack value like JSON, with keys in wire order.
 fn show(reader: &mut Reader<'_>) -> String {
     match reader.rest()[0] {
         0xc0 if reader.nil() => "null".to_owned(),

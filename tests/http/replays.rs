@@ -1,5 +1,5 @@
-//! What programs that people run today send for discovery, with their exact parameters, and the
-//! properties that each relies on.
+//! Replays the discovery requests of widely used programs, with their exact parameters, and checks
+//! the properties that each relies on.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use herald_base::clock::monotonic;
 use crate::support::agent::TestAgent;
 use crate::support::http::{Reply, get, put};
 
-/// A read that waits, under way.
+/// A blocking query in flight.
 type Waiting = tokio::task::JoinHandle<Reply>;
 
-/// Sends a blocking read and hands back its answer once it comes. A change that follows is later
-/// than the index that the read names, so it does not matter which of the two arrives first.
+/// Starts a blocking query in the background. Any later change has a higher index than the query's,
+/// so it does not matter which of the two arrives first.
 fn watch(address: SocketAddr, path: String) -> Waiting {
     #[expect(clippy::disallowed_methods, reason = "the test itself awaits it")]
     tokio::spawn(async move { get(address, &path).await })
@@ -70,12 +70,12 @@ mod prometheus {
         for field in ["Node", "Address", "Datacenter", "Meta", "TaggedAddresses"] {
             assert!(!row["Node"][field].is_null(), "{field} in {row}");
         }
-        // Only instances with both tags are in; one more wakes the watch.
+        // Only instances with both tags match; a new one wakes the watch.
         let waiting = watch(address, format!("{WEB}&index={}", instances.index()));
         agent.register(web("web-2", &["v1", "metrics", "x"])).await;
         assert_eq!(ids(&woken(waiting).await), ["web-1", "web-2"]);
 
-        // A service that vanishes ends its watch.
+        // A service that disappears is dropped from the watched list.
         let before = get(address, SERVICES).await;
         let waiting = watch(address, format!("{SERVICES}&index={}", before.index()));
         agent
@@ -104,7 +104,8 @@ mod prometheus {
         let start = monotonic();
         let again = format!("{path}&index={}&wait=1600ms", first.index());
         let again = get(agent.http_address(), &again).await;
-        // Its own time-out is the wait and 15 s: the jitter of at most wait/16 must fit.
+        // Prometheus times out 15 s after the wait, so the jitter of at most wait/16 must fit in
+        // that.
         assert!(start.elapsed() >= Duration::from_millis(1_600));
         assert!(start.elapsed() < Duration::from_millis(1_600 + 15_000));
         assert_eq!((again.index(), &again.body), (first.index(), &first.body));
@@ -233,7 +234,7 @@ mod spring_cloud {
         let agent = TestAgent::settled().await;
         let address = agent.http_address();
         let mut check = ttl();
-        // A key of no release since 1.1: refused by name even where it is null.
+        // No release since 1.1 has this key, so it is rejected even when it is null.
         let refused = put(
             address,
             "/v1/agent/service/register",
@@ -374,7 +375,8 @@ mod consul_template {
         let start = monotonic();
         let path = format!("/v1/catalog/nodes?stale=&index={ahead}&wait=800ms");
         let reply = get(address, &path).await;
-        // An index beyond the newest waits for a second at most, and is answered with the smaller one.
+        // A query with a future index waits at most a second, then returns the lower, current
+        // index.
         assert!(start.elapsed() >= Duration::from_millis(800));
         assert!(reply.index() < ahead);
         agent.stop().await;

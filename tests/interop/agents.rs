@@ -1,5 +1,5 @@
-//! Agents of three makes that may be in one pool, each a process on an address of its own, and what
-//! tests ask them.
+//! herald, Consul and serf agents that can share a pool, each a process on its own address, with
+//! helpers to query them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -18,11 +18,11 @@ use crate::support::http::{self, Reply};
 
 const SERF: &str = "serf";
 
-/// Port of the pool in all tests: every agent has its own address.
+/// The gossip port in all tests, since every agent has its own address.
 pub(super) const PORT: u16 = 8301;
 
-/// Timing of all agents here: that of `serf agent -profile=local`, so that deaths are noticed within
-/// seconds.
+/// Returns the gossip timers of all agents here: those of `serf agent -profile=local`, so that
+/// failures are detected within seconds.
 fn gossip() -> Value {
     json!({
         "gossip_interval": "100ms", "gossip_nodes": 3, "retransmit_mult": 2,
@@ -30,20 +30,20 @@ fn gossip() -> Value {
     })
 }
 
-/// Name of a member and the word for its state.
+/// Member statuses by member name.
 pub(super) type Statuses = BTreeMap<String, String>;
 
-/// What all makes can do.
+/// What all three kinds of agent support.
 pub(super) trait Agent {
-    /// Its members by name.
+    /// Returns the status of each member.
     async fn statuses(&self) -> Statuses;
-    /// Tags of a member.
+    /// Returns a member's tags.
     async fn tags(&self, name: &str) -> Option<BTreeMap<String, String>>;
-    /// The file in which it keeps whom it knows for a restart.
+    /// Returns the path of the serf snapshot, where the agent persists its peers.
     fn snapshot(&self) -> PathBuf;
 }
 
-/// Waits until `agent` says of `name` that it is in this state, at most 30 s.
+/// Waits at most 30 s until `agent` sees `name` with this status.
 pub(super) async fn sees(agent: &impl Agent, name: &str, status: &str) {
     let waited = tokio::time::timeout(Duration::from_secs(30), async {
         loop {
@@ -63,7 +63,7 @@ pub(super) async fn sees(agent: &impl Agent, name: &str, status: &str) {
     assert!(in_time, "{name} is not {status} but {have:?}");
 }
 
-/// The same once the agent does not know `name` at all.
+/// Waits at most 30 s until `agent` no longer knows `name`.
 pub(super) async fn forgets(agent: &impl Agent, name: &str) {
     let waited = tokio::time::timeout(Duration::from_secs(30), async {
         while agent.statuses().await.contains_key(name) {
@@ -75,9 +75,9 @@ pub(super) async fn forgets(agent: &impl Agent, name: &str) {
     assert!(in_time, "{name} is still known: {have:?}");
 }
 
-/// Waits until `agent` has written down that it knows `name`, so that it finds it again after
-/// `kill -9`; at most 30 s. Agents of other makes write what they hold back only once they have
-/// something else to write, which events from `herald` give them.
+/// Waits at most 30 s until `agent` has persisted `name`, so that it rejoins that member after
+/// `kill -9`. Consul and serf flush their snapshot only on a later write, which events fired at
+/// `herald` provoke.
 pub(super) async fn remembers(agent: &impl Agent, name: &str, herald: &HttpAgent) {
     let line = format!("alive: {name} ");
     let waited = tokio::time::timeout(Duration::from_secs(30), async {
@@ -90,7 +90,7 @@ pub(super) async fn remembers(agent: &impl Agent, name: &str, herald: &HttpAgent
     waited.await.expect("it is written down within 30 s");
 }
 
-/// An agent with the HTTP interface on port 8500: herald, or the reference.
+/// A herald or Consul agent with its HTTP API on port 8500.
 pub(super) struct HttpAgent {
     pub(super) process: Process,
     pub(super) directory: Directory,
@@ -98,7 +98,7 @@ pub(super) struct HttpAgent {
     program: PathBuf,
 }
 
-/// What an agent is to be.
+/// The role of an agent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     Server,
@@ -106,12 +106,12 @@ pub(super) enum Role {
 }
 
 impl HttpAgent {
-    /// herald.
+    /// Starts a herald agent.
     pub(super) async fn herald(name: &str, address: Ipv4Addr, role: Role, more: Value) -> Self {
         Self::start(program(), name, address, role, more).await
     }
 
-    /// Consul.
+    /// Starts a Consul agent.
     pub(super) async fn consul(name: &str, address: Ipv4Addr, role: Role, more: Value) -> Self {
         Self::start(&consul(), name, address, role, more).await
     }
@@ -146,7 +146,7 @@ impl HttpAgent {
         agent
     }
 
-    /// Starts it again after it has ended.
+    /// Restarts the agent after it has exited.
     pub(super) async fn restart(&mut self) {
         self.process.restart().unwrap();
         self.answers().await;
@@ -162,7 +162,7 @@ impl HttpAgent {
         waited.await.expect("the agent answers within 30 s");
     }
 
-    /// Where its HTTP interface listens.
+    /// Returns the address of the HTTP API.
     pub(super) fn http(&self) -> SocketAddr {
         (self.address, 8500).into()
     }
@@ -180,7 +180,7 @@ impl HttpAgent {
         http::put(self.http(), path, &body).await
     }
 
-    /// Asks its DNS `NAME TYPE`.
+    /// Sends the DNS query `NAME TYPE`.
     pub(super) async fn ask(&self, question: &str) -> Answer {
         let question: Question = question.parse().expect("tests ask proper questions");
         let server = (self.address, 8600).into();
@@ -189,7 +189,7 @@ impl HttpAgent {
         answer.expect("every question is answered")
     }
 
-    /// Runs a command of its own make against it.
+    /// Runs a command of the agent's own binary against it.
     pub(super) async fn run(&self, arguments: &[&str]) -> Finished {
         let mut command = command(&self.program, arguments);
         command.env("CONSUL_HTTP_ADDR", self.http().to_string());
@@ -201,14 +201,14 @@ impl HttpAgent {
         self.run(&["join", &address.to_string()]).await
     }
 
-    /// Whether its catalog has a node of this name.
+    /// Returns whether the catalog has a node with this name.
     pub(super) async fn has_node(&self, name: &str) -> bool {
         let nodes = self.get("/v1/catalog/nodes").await.json();
         let mut nodes = nodes.as_array().unwrap().iter();
         nodes.any(|node| node["Node"] == name)
     }
 
-    /// Waits until it has a leader: itself, in these tests.
+    /// Waits until the agent reports a leader, which in these tests is the agent itself.
     pub(super) async fn leads(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while self.get("/v1/status/leader").await.text().len() < 5 {
@@ -247,7 +247,7 @@ impl Agent for HttpAgent {
     }
 }
 
-/// The plain agent of the pool's protocol.
+/// A plain serf agent.
 pub(super) struct SerfAgent {
     pub(super) process: Process,
     directory: Directory,
@@ -275,7 +275,7 @@ impl SerfAgent {
         agent
     }
 
-    /// Starts it again after it has ended.
+    /// Restarts the agent after it has exited.
     pub(super) async fn restart(&mut self) {
         self.process.restart().unwrap();
         self.answers().await;
@@ -291,7 +291,8 @@ impl SerfAgent {
         waited.await.expect("the agent answers within 30 s");
     }
 
-    /// Runs a command against it; `more` are arguments that need not be text.
+    /// Runs a serf command against the agent. The second list holds arguments that need not be
+    /// UTF-8.
     pub(super) async fn run(&self, arguments: &[&str], more: &[&OsStr]) -> Finished {
         let (name, flags) = arguments.split_first().unwrap();
         let mut command = command(SERF.as_ref(), &[name]);

@@ -1,4 +1,4 @@
-//! A herald client agent whose servers are Consul's.
+//! A herald client agent with Consul servers.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,7 @@ use crate::support::eventually;
 use crate::support::http::Reply;
 use crate::support::loopback;
 
-/// A Consul server and a herald client agent that knows it.
+/// Starts a Consul server and a herald client agent that has joined it.
 async fn pair() -> (HttpAgent, HttpAgent) {
     let server = HttpAgent::consul("s", loopback(1), Role::Server, json!({})).await;
     server.leads().await;
@@ -20,7 +20,8 @@ async fn pair() -> (HttpAgent, HttpAgent) {
     (server, client)
 }
 
-/// The fields that herald shows of a row, without those that only meshes have.
+/// Removes service mesh fields and empty values, so that herald's and Consul's rows can be
+/// compared.
 fn common(mut value: Value) -> Value {
     match &mut value {
         Value::Array(rows) => rows.iter_mut().for_each(|row| *row = common(row.take())),
@@ -36,7 +37,7 @@ fn common(mut value: Value) -> Value {
             }
             fields.retain(|_, value| {
                 *value = common(value.take());
-                // Nothing is shown in more ways than one.
+                // Emptiness has several representations.
                 !(value.is_null() || *value == json!({}) || *value == json!([]))
             });
         }
@@ -175,7 +176,7 @@ async fn a_herald_client_selects_rows_also_where_a_consul_server_cannot() {
     let mut seen = client.get(path).await;
     assert_eq!(seen.json(), json!({"web": ["a"]}));
     let watch = async {
-        // The agents' own registrations may end a wait too.
+        // The agents' own registrations may also wake the query.
         while seen.json()["db"].is_null() {
             let index = seen.index();
             seen = client.get(&format!("{path}&index={index}")).await;

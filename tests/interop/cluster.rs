@@ -1,4 +1,4 @@
-//! Consul's client agents whose servers are three of herald.
+//! Consul client agents with three herald servers.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::agents::{HttpAgent, Role, sees};
 use crate::support::cluster::within;
 use crate::support::loopback;
 
-/// Three servers that wait for each other, and have a leader.
+/// Starts three servers with `bootstrap_expect`, and waits for a leader.
 async fn servers() -> Vec<HttpAgent> {
     let first = loopback(1).to_string();
     let start = async |number: u8| {
@@ -22,7 +22,7 @@ async fn servers() -> Vec<HttpAgent> {
     servers
 }
 
-/// Waits until all of them name the same leader, one of them; its place.
+/// Waits until all servers agree that one of them is the leader, and returns its index.
 async fn leader(servers: &[&HttpAgent]) -> usize {
     let mut found = None;
     within(async || {
@@ -39,7 +39,7 @@ async fn leader(servers: &[&HttpAgent]) -> usize {
     found.expect("it was waited for")
 }
 
-/// Names of the services that an agent's catalog has on node `c`.
+/// Returns the names of the services on node `c` in an agent's catalog.
 async fn services(agent: &HttpAgent) -> Vec<String> {
     let node = agent.get("/v1/catalog/node/c").await;
     let Some(services) = (node.status == 200).then(|| node.json()["Services"].clone()) else {
@@ -49,7 +49,7 @@ async fn services(agent: &HttpAgent) -> Vec<String> {
     services.map(|(name, _)| name.clone()).collect()
 }
 
-/// Addresses that DNS of an agent answers for a service.
+/// Resolves the addresses of a service through an agent's DNS.
 async fn resolves(agent: &HttpAgent, service: &str) -> Vec<String> {
     agent
         .ask(&format!("{service}.service.consul A"))
@@ -71,7 +71,7 @@ async fn a_consul_client_carries_on_when_the_leader_of_its_herald_servers_is_kil
     let leads = leader(&servers.iter().collect::<Vec<_>>()).await;
     servers.remove(leads).process.kill().unwrap();
     let others: Vec<_> = servers.iter().collect();
-    // What it has registered stays, and what it registers now is found.
+    // Earlier registrations remain, and new ones succeed.
     register(&client, "after").await;
     leader(&others).await;
     for service in ["before", "after"] {
@@ -83,7 +83,7 @@ async fn a_consul_client_carries_on_when_the_leader_of_its_herald_servers_is_kil
     for server in &others {
         within(async || services(server).await == ["after", "before"]).await;
     }
-    // A read that waits through it is woken by what comes later.
+    // A blocking query through the client is woken by a later change.
     let seen = client.get("/v1/health/service/later").await;
     assert_eq!(seen.json(), json!([]));
     let path = format!("/v1/health/service/later?index={}&wait=60s", seen.index());

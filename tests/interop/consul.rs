@@ -1,5 +1,5 @@
-//! herald and Consul agents: clients of either make with a server of the other, and servers that
-//! must not meet.
+//! herald and Consul agents in one pool: clients of either with a server of the other, and servers
+//! that must stay apart.
 
 use serde_json::json;
 
@@ -7,7 +7,7 @@ use super::agents::{Agent as _, HttpAgent, Role, remembers, sees};
 use crate::support::eventually;
 use crate::support::loopback;
 
-/// What the catalog of `agent` says of the health of a node.
+/// Returns the status and output of a node's `serfHealth` check in the catalog of `agent`.
 async fn serf_health(agent: &HttpAgent, node: &str) -> Option<(String, String)> {
     let checks = agent.get(&format!("/v1/health/node/{node}")).await.json();
     let checks = checks.as_array()?.clone();
@@ -18,18 +18,18 @@ async fn serf_health(agent: &HttpAgent, node: &str) -> Option<(String, String)> 
     Some((text("Status"), text("Output")))
 }
 
-/// What the check of every member says while it lives, and once it has failed.
+/// The `serfHealth` check of a live member, and of a failed one.
 const PASSING: (&str, &str) = ("passing", "Agent alive and reachable");
 const CRITICAL: (&str, &str) = ("critical", "Agent not live or unreachable");
 
-/// Waits until the catalog of `agent` says this of the health of a node.
+/// Waits until a node's `serfHealth` check has this status and output.
 async fn becomes(agent: &HttpAgent, node: &str, (status, output): (&str, &str)) {
     let expected = Some((status.to_owned(), output.to_owned()));
     eventually(async || serf_health(agent, node).await == expected).await;
 }
 
-/// Waits until a Consul client has compared what it has with its server for the `count`th time. One
-/// that leaves earlier may register itself while it is leaving, whatever its server is.
+/// Waits until a Consul client has completed `count` anti-entropy syncs. A client that leaves
+/// earlier may register itself again while leaving, with either kind of server.
 async fn synced(client: &HttpAgent, count: usize) {
     let synced = async || client.process.log().matches("Node info in sync").count() >= count;
     eventually(synced).await;
@@ -62,7 +62,7 @@ async fn a_consul_client_agent_is_a_node_while_it_lives() {
     assert_eq!(words[..5], expected, "{row}");
     becomes(&herald, "c", PASSING).await;
     synced(&client, 1).await;
-    // Killed: critical. Back: passing. Left: gone.
+    // The node is critical after a kill, passing after a restart, and removed after a leave.
     remembers(&client, "h", &herald).await;
     client.process.kill().unwrap();
     sees(&herald, "c", "failed").await;
@@ -132,7 +132,7 @@ async fn a_herald_server_does_not_join_a_pool_with_a_consul_server() {
     assert_eq!(client.join(server.address).await.code, 0);
     sees(&client, "s", "alive").await;
     let herald = HttpAgent::herald("h", loopback(3), Role::Server, json!({})).await;
-    // Neither through the server itself nor through a client of it.
+    // The join fails both through the server and through one of its clients.
     for target in [server.address, client.address] {
         let refused = herald.join(target).await;
         assert_eq!(refused.code, 1, "{}", refused.out);
@@ -159,7 +159,7 @@ async fn a_consul_server_that_joins_a_herald_pool_is_refused() {
     assert_eq!(client.join(herald.address).await.code, 0);
     sees(&herald, "c", "alive").await;
     let _ = server.join(herald.address).await;
-    // The refusal is counted and named, and nobody has left because of it.
+    // The rejection is counted and logged, and no member has left because of it.
     eventually(async || {
         let figures = herald
             .get("/v1/agent/metrics?format=prometheus")
@@ -175,7 +175,7 @@ async fn a_consul_server_that_joins_a_herald_pool_is_refused() {
     assert!(!statuses.contains_key("s"), "{statuses:?}");
     assert_eq!(statuses["c"], "alive");
     assert!(!herald.has_node("s").await);
-    // Nor has it been shown any of ours, of which it would make peers.
+    // The Consul server has not learned of herald's members, which it would add as Raft peers.
     let statuses = server.statuses().await;
     assert_eq!(statuses.len(), 1, "{statuses:?}");
 }

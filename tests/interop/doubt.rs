@@ -1,4 +1,4 @@
-//! Doubts as agents of Consul and serf see them.
+//! Unreachable marks, as Consul and serf agents see them.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, sees};
 use crate::support::cluster::within;
 use crate::support::loopback;
 
-/// Settings with which gossip declares no member dead within a test.
+/// Returns settings with which gossip declares no member dead during a test.
 fn patient() -> Value {
     json!({
         "gossip_lan": {"suspicion_mult": 100},
@@ -20,14 +20,14 @@ async fn consul_client(name: &str, number: u8) -> HttpAgent {
     HttpAgent::consul(name, loopback(number), Role::Client, settings).await
 }
 
-/// Waits until DNS and `?passing` of `agent` have so many instances.
+/// Waits until DNS and `?passing` on `agent` return this many instances.
 async fn answers(agent: &HttpAgent, instances: usize) {
     within(async || agent.ask("web.service.consul A").await.data().len() == instances).await;
     let rows = agent.get("/v1/health/service/web?passing").await.json();
     assert_eq!(rows.as_array().unwrap().len(), instances);
 }
 
-/// The node, services and checks of `c1`, with their indexes.
+/// Returns the node, services and checks of `c1`, with their indexes.
 async fn entries(agent: &HttpAgent) -> [Value; 2] {
     let node = agent.get("/v1/catalog/node/c1").await.json();
     [node, agent.get("/v1/health/node/c1").await.json()]
@@ -38,7 +38,7 @@ async fn entries(agent: &HttpAgent) -> [Value; 2] {
 async fn a_killed_consul_agent_leaves_the_answers_while_members_and_entries_stay() {
     let server = HttpAgent::herald("h", loopback(1), Role::Server, patient()).await;
     let (mut one, two) = (consul_client("c1", 2).await, consul_client("c2", 3).await);
-    // The slowest timers that serf has: a suspect is dead after half a minute.
+    // Serf's slowest timers: a suspect is declared dead after half a minute.
     let join = format!("-join={}:{PORT}", server.address);
     let serf = SerfAgent::start("s", loopback(4), &[&join, "-profile=wan"]).await;
     answers(&two, 2).await;

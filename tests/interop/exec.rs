@@ -1,4 +1,4 @@
-//! `exec` and `watch` of either make, in a cluster with agents of both.
+//! `exec` and `watch` of herald and Consul, in a cluster with agents of both.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use super::agents::{HttpAgent, Role, sees};
 use crate::support::eventually;
 use crate::support::loopback;
 
-/// Has the command of each make run a program on both agents, and show keys.
+/// Runs `exec` from each binary on both agents, and compares their `watch` output for keys.
 async fn work_together(server: &HttpAgent, client: &HttpAgent) {
     server.leads().await;
     assert_eq!(client.join(server.address).await.code, 0);

@@ -16,7 +16,7 @@ async fn both_makes_of_the_command_lock_keep_each_other_out_and_hand_over() {
             let start =
                 |make| Contender::start(make, address, &format!("-n={limit} -verbose"), HOLD);
             let mut holders = Vec::new();
-            // A semaphore is filled with one holder of each make.
+            // A semaphore is filled with one holder from each binary.
             for make in [holding, waiting].into_iter().take(limit) {
                 holders.push(start(make).says("held").await);
             }

@@ -1,4 +1,4 @@
-//! herald in one pool with the agents that it must live with: Debian's `serf`, and Consul 1.8.7.
+//! Interoperability with Debian's `serf` and with Consul 1.8.7.
 //!
 //! `.ci/run install` installs both: serf from its package, and Consul in `target/peers`.
 

@@ -1,4 +1,4 @@
-//! Regular expressions beside Go's `regexp`, over generated expressions.
+//! Compares herald's regular expressions with Go's `regexp` on generated expressions.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ use serde_json::json;
 use herald_testkit::Directory;
 use herald_types::Pattern;
 
-/// The parts that expressions are made of, with blanks between them.
+/// The whitespace-separated tokens from which expressions are generated.
 const TOKENS: &str = r"a a b b k A é - - . . _ 0 1 , : & && ~~ < ^ $ | | * + ? *? ?? { } {2} {0} {1,} {0,2} {,2} {01}
     {2,1} {1001} ( ( ) ) ) (a) (a|ab) (b*) (?: (?i) (?i: (?s) (?m) (?U) (?-i) (?i-s: (?-) (?x) (?P<n> [ [ [^ ] ] ]
     [a-c] [^a] [\w-.] [a-\d] [:alpha:] [:^upper:] [:space:] [:punct:] [:nope:] [: \w \W \d \D \s \S \b \B \A \z \Z

@@ -1,5 +1,4 @@
-//! The client of the agent RPC: it calls servers of the reference and of herald, with the same
-//! requests and the same expectations.
+//! The agent RPC client calls Consul and herald servers, with the same requests and expectations.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -18,14 +17,14 @@ use super::agents::{HttpAgent, Role};
 use crate::support::front::Authority;
 use crate::support::loopback;
 
-/// Port of calls.
+/// The RPC port.
 const PORT: u16 = 8300;
-/// Name of servers on certificates.
+/// The server name in certificates.
 const NAME: &str = "server.dc1.consul";
 
 type Called = Result<Vec<u8>, CallError>;
 
-/// A server, and a pool that calls it.
+/// A server and a connection pool that calls it.
 struct Served {
     server: HttpAgent,
     address: SocketAddr,
@@ -51,14 +50,14 @@ impl Served {
             .await
     }
 
-    /// The same in a task of its own.
+    /// Like `call`, but spawns the call into `calls`.
     fn begin(&self, calls: &mut JoinSet<Called>, method: &'static str, request: &Value) {
         let (pool, server, body) = (self.pool.clone(), self.address, encode(request));
         let deadline = clock::now() + Duration::from_secs(60);
         calls.spawn(async move { pool.call(server, method, &body, deadline).await });
     }
 
-    /// Waits until it leads.
+    /// Waits until the server is the leader.
     async fn leads(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             loop {
@@ -77,7 +76,7 @@ impl Served {
             "Datacenter": "dc1", "Node": "n2", "Address": "192.0.2.1",
             "Service": {"ID": id, "Service": "web", "Port": 80},
         });
-        // The leader may have to settle first.
+        // The leader may not be ready for writes yet.
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while let Err(error) = self.call("Catalog.Register", &request).await {
                 assert!(error.to_string().contains("No cluster leader"), "{error}");
@@ -87,14 +86,14 @@ impl Served {
         waited.await.expect("it is registered within 30 s");
     }
 
-    /// Index and number of instances of `web`.
+    /// Returns the index and the number of instances of `web`.
     async fn web(&self) -> (u64, usize) {
         let answer = self.call("Health.ServiceNodes", &query(0)).await;
         instances(&answer.unwrap())
     }
 }
 
-/// A query for `web` that waits for a later index than this.
+/// Builds a blocking query for `web` at this index.
 fn query(index: u64) -> Value {
     json!({
         "Datacenter": "dc1", "ServiceName": "web",
@@ -108,7 +107,7 @@ fn instances(answer: &[u8]) -> (u64, usize) {
     (index, nodes)
 }
 
-/// The value of a field of a map.
+/// Returns the raw value of a field in a msgpack map.
 fn field<'a>(map: &'a [u8], name: &str) -> &'a [u8] {
     let mut reader = Reader::new(map);
     for _ in 0..reader.map().unwrap() {
@@ -153,7 +152,7 @@ fn write(writer: &mut Writer<'_>, value: &Value) {
     }
 }
 
-/// A leading server of each make, each with a pool.
+/// Starts a herald and a Consul server, each a leader with its own connection pool.
 async fn servers(config: PoolConfig, more: Value) -> Vec<Served> {
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, more.clone()).await;
     let consul = HttpAgent::consul("h", loopback(2), Role::Server, more).await;
@@ -167,7 +166,7 @@ async fn servers(config: PoolConfig, more: Value) -> Vec<Served> {
     servers
 }
 
-/// Asserts that no call ends although there is time to.
+/// Asserts that no call completes within a second.
 async fn assert_waiting(calls: &mut JoinSet<Called>) {
     let ended = tokio::time::timeout(Duration::from_secs(1), calls.join_next()).await;
     assert!(ended.is_err(), "{ended:?}");
@@ -221,7 +220,7 @@ async fn three_hundred_blocking_queries_share_a_connection() {
             served.begin(&mut calls, "Health.ServiceNodes", &query(index));
         }
         assert_waiting(&mut calls).await;
-        // They hold all places of their pool.
+        // They hold every slot of their pool, so use another one.
         let other = Served::new(served.server, PoolConfig::default());
         other.register("web2").await;
         let answers = calls.join_all().await;
@@ -296,7 +295,7 @@ async fn a_server_is_called_over_tls_if_the_authority_vouches_for_it() {
             let deadline = clock::now() + Duration::from_secs(60);
             let called = other.call(served.address, "Status.Ping", &[0x80], deadline);
             let error = called.await.unwrap_err();
-            // In the clear the connection stands before the server ends it.
+            // Without TLS, the connection is established before the server closes it.
             let is_refused = matches!(error, CallError::Connect { .. });
             assert_eq!(is_refused, is_secure, "{error}");
         }

@@ -1,6 +1,6 @@
-//! The Python clients that people use, python-consul and py-consul, against an agent.
+//! Runs the Python clients python-consul and py-consul against an agent.
 //!
-//! They are looked for where `.ci/run` installs them, `target/peers/<name>`.
+//! They are expected in `target/peers/<name>`, where `.ci/run` installs them.
 
 use std::path::Path;
 use std::process::Stdio;

@@ -1,8 +1,9 @@
-//! The agent RPC: a Consul 1.8.7 client agent that has a herald server works as with its own make.
+//! The agent RPC: a Consul 1.8.7 client agent works with a herald server as it does with a Consul
+//! server.
 //!
-//! Each test starts both, joins them, and asks either. What is expected is what the agent shows
-//! with a server of its own make: `HERALD_INTEROP_CONTROL=1` puts one in herald's place, and all
-//! tests here must pass with it too, except `what_is_not_served_is_an_error_at_once`.
+//! Each test starts both, joins them, and queries either. The expected results are what the agent
+//! shows with a Consul server: `HERALD_INTEROP_CONTROL=1` substitutes one for herald, and every
+//! test here must then pass too, except `unsupported_methods_fail_immediately`.
 
 mod departures;
 mod errors;
@@ -31,20 +32,20 @@ struct Pair {
     agent: HttpAgent,
 }
 
-/// Whether the server is the reference itself.
+/// Returns whether this is a control run, with a Consul server.
 fn is_control() -> bool {
     std::env::var_os("HERALD_INTEROP_CONTROL").is_some()
 }
 
-/// Starts both.
+/// Starts a server and a client agent with the default settings.
 async fn pair() -> Pair {
     pair_with(json!({}), json!({})).await
 }
 
-/// The same with more configuration for the server and for the agent.
+/// Like `pair`, with extra configuration for the server and for the agent.
 async fn pair_with(server: Value, agent: Value) -> Pair {
     let pair = strangers(server, agent).await;
-    // Its first full sync has been: the metadata come from nowhere else.
+    // Wait for the agent's first full sync, which is the only source of its node metadata.
     within(30, "the agent is in the catalog", async || {
         let node = pair.server.get("/v1/catalog/node/c").await.json();
         node["Node"]["Meta"]["rack"] == "r1"
@@ -53,7 +54,7 @@ async fn pair_with(server: Value, agent: Value) -> Pair {
     pair
 }
 
-/// The same as soon as they are members of one pool.
+/// Like `pair_with`, but returns as soon as both are in one pool, without waiting for a sync.
 async fn strangers(server: Value, mut agent: Value) -> Pair {
     agent["node_meta"] = json!({"rack": "r1"});
     let agent = HttpAgent::consul("c", loopback(2), Role::Client, agent).await;
@@ -78,7 +79,7 @@ async fn join(agent: &HttpAgent, address: Ipv4Addr) {
     assert_eq!(joined.code, 0, "{}", joined.err);
 }
 
-/// Waits until it holds, at most `seconds`.
+/// Polls `condition` until it returns true, for at most `seconds`.
 async fn within(seconds: u64, what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let poll = async {
         while !holds().await {
@@ -96,13 +97,13 @@ impl Pair {
         assert_eq!(reply.status, 200, "{service}: {}", reply.text());
     }
 
-    /// A request to the agent's own API that has no body and must succeed.
+    /// Sends a PUT without a body to the agent's API, and asserts that it succeeds.
     async fn tell(&self, path: &str) {
         let reply = self.agent.put(path, &Value::Null).await;
         assert_eq!(reply.status, 200, "{path}: {}", reply.text());
     }
 
-    /// Waits until the server lists as many instances of a service for `query`.
+    /// Waits until the server lists `count` instances of a service for `query`.
     async fn counts(&self, service: &str, query: &str, count: usize) {
         let path = format!("/v1/health/service/{service}?{query}");
         within(15, &format!("{path} has {count}"), async || {
@@ -112,19 +113,21 @@ impl Pair {
         .await;
     }
 
-    /// Waits until the server's DNS gives exactly these data, in any order; nothing is NXDOMAIN.
+    /// Waits until the server's DNS returns exactly these records, in any order. An empty list
+    /// means NXDOMAIN.
     async fn resolves(&self, question: &str, expected: &[&str]) {
         resolves(&self.server, question, expected).await;
     }
 
-    /// Waits until the server's DNS knows of instances, and gives none: not one is eligible. The
-    /// reference says that there is no such name, herald that it has no data.
+    /// Waits until the server's DNS returns no records because no instance is eligible. Consul
+    /// responds with NXDOMAIN, herald with NODATA.
     async fn hides(&self, question: &str) {
         let code = if is_control() { "NXDomain" } else { "NoError" };
         answers(&self.server, question, code, &[]).await;
     }
 
-    /// Waits until both give the same answer to a read: status, body, and index if it has one.
+    /// Waits until both return the same response to a read: status, body, and index if there is
+    /// one.
     async fn agree(&self, path: &str) -> Reply {
         let limit = herald_base::clock::now() + Duration::from_secs(10);
         loop {
@@ -139,13 +142,13 @@ impl Pair {
     }
 }
 
-/// What must be equal.
+/// Returns the parts of a response that must match.
 fn seen(reply: &Reply) -> (u16, Option<&str>, Value) {
     let body = serde_json::from_slice(&reply.body).unwrap_or_else(|_| json!(reply.text()));
     (reply.status, reply.header("X-Consul-Index"), body)
 }
 
-/// Waits until `agent` gives exactly these data, in any order; none is NXDOMAIN.
+/// Waits until `agent` returns exactly these records, in any order. An empty list means NXDOMAIN.
 async fn resolves(agent: &HttpAgent, question: &str, expected: &[&str]) {
     let code = if expected.is_empty() {
         "NXDomain"
@@ -155,7 +158,7 @@ async fn resolves(agent: &HttpAgent, question: &str, expected: &[&str]) {
     answers(agent, question, code, expected).await;
 }
 
-/// Waits until `agent` answers with this code and these data.
+/// Waits until `agent` responds with this RCODE and these records.
 async fn answers(agent: &HttpAgent, question: &str, code: &str, expected: &[&str]) {
     let limit = herald_base::clock::now() + Duration::from_secs(15);
     loop {

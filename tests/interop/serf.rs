@@ -9,7 +9,7 @@ use super::agents::{Agent as _, HttpAgent, PORT, Role, SerfAgent, forgets, remem
 use crate::support::eventually;
 use crate::support::loopback;
 
-/// A herald server `h` and a serf agent `s` in one pool.
+/// Starts a herald server `h` and a serf agent `s` in one pool.
 async fn pair(more: serde_json::Value, flags: &[&str]) -> (HttpAgent, SerfAgent) {
     let serf = SerfAgent::start("s", loopback(2), flags).await;
     let herald = HttpAgent::herald("h", loopback(1), Role::Server, more).await;
@@ -45,7 +45,7 @@ async fn each_sees_the_other_alive_with_its_tags() {
         assert_eq!(tags.get(key).map(String::as_str), Some(value), "{key}");
     }
     assert!(tags["impl"].starts_with("herald/"), "{tags:?}");
-    // A member without the role of an agent is nobody's node.
+    // A member without an agent role does not become a catalog node.
     assert!(!herald.has_node("s").await);
 }
 
@@ -104,7 +104,8 @@ async fn a_failed_agent_can_be_declared_to_have_left_from_either_side() {
     herald.run(&["force-leave", "t"]).await.is(0, "", "");
     sees(&serf, "t", "left").await;
     sees(&herald, "t", "left").await;
-    // From the other side, and for good. Then two are left, who need nobody's confirmation.
+    // Prune from the other side. The two remaining members need no confirmation to detect a
+    // failure.
     let pruned = serf.run(&["force-leave", "-prune", "t"], &[]).await;
     assert_eq!(pruned.code, 0, "{}", pruned.err);
     forgets(&herald, "t").await;
@@ -129,7 +130,7 @@ async fn user_events_go_both_ways() {
         log.contains("user-event: consul:event:deploy")
     })
     .await;
-    // What the reference puts into an event: a map in the new dialect.
+    // Consul's event payload: a map in the new msgpack format.
     let mut payload = b"\x84\xa2ID\xd9\x24b54fe110-7af5-cafc-d1fb-afc8ba432b1c".to_vec();
     payload.extend(b"\xa1n\xa7restart\xa1p\xc4\x03now\xa1v\x01");
     let more = [
@@ -145,7 +146,7 @@ async fn user_events_go_both_ways() {
     .await;
 }
 
-/// Keys of 16 octets, in base64.
+/// 16-byte keys, in base64.
 const KEYS: [&str; 2] = ["AAECAwQFBgcICQoLDA0ODw==", "EBESExQVFhcYGRobHB0eHw=="];
 
 #[tokio::test]
@@ -187,7 +188,7 @@ async fn keys_are_rotated_over_both_kinds_of_agents() {
             listed.out
         );
     }
-    // From herald: back to the first, and away with the second, in both of its pools.
+    // From herald: return to the first key, in both of its pools, and then remove the second.
     for step in ["-install", "-use"] {
         let done = herald
             .run(&["keyring", &format!("{step}={}", KEYS[0])])
@@ -206,7 +207,7 @@ async fn keys_are_rotated_over_both_kinds_of_agents() {
         listed.out
     );
     assert!(!listed.out.contains(KEYS[1]), "{}", listed.out);
-    // And they still hear each other.
+    // Gossip still works after the rotation.
     let fired = herald.run(&["event", "-name=after", "x"]).await;
     assert_eq!(fired.code, 0, "{}", fired.err);
     eventually(async || {
@@ -221,7 +222,7 @@ async fn keys_are_rotated_over_both_kinds_of_agents() {
 #[ignore = "needs serf"]
 async fn round_trip_times_are_known_to_both() {
     let (herald, serf) = pair(json!({}), &[]).await;
-    // Coordinates come with the answers to probes.
+    // Coordinates are carried by the acks of probes.
     eventually(async || serf.run(&["rtt", "s", "h"], &[]).await.code == 0).await;
     let reached = serf.run(&["reachability"], &[]).await;
     assert!(reached.out.contains("Successfully"), "{}", reached.out);

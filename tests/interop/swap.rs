@@ -1,4 +1,4 @@
-//! Consul's servers are stopped and herald's take their place under the running clients.
+//! herald servers replace Consul servers while the clients keep running.
 
 use serde_json::json;
 
@@ -20,7 +20,7 @@ async fn herald_servers_take_over_from_consul_servers_under_running_clients() {
         assert_eq!(client.join(server.address).await.code, 0);
     }
     sees(&first, "c2", "alive").await;
-    // While the server lives, herald stays out; once it has failed, herald comes in.
+    // herald cannot join while the Consul server is alive, but can once it has failed.
     let herald = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     assert_eq!(herald.join(first.address).await.code, 1);
     server.process.kill().unwrap();
@@ -42,7 +42,7 @@ async fn herald_servers_take_over_from_consul_servers_under_running_clients() {
         eventually(async || herald.has_node(name).await).await;
     }
     assert!(!herald.has_node("s").await);
-    // The old server may come back only as a stranger: it is not taken in as one of ours.
+    // The old server, should it return, is not accepted as one of herald's.
     let listed = herald.run(&["members"]).await;
     assert!(listed.out.contains("server"), "{}", listed.out);
     assert_eq!(herald.statuses().await["h"], "alive");

@@ -1,4 +1,4 @@
-//! Sessions: their forms, their ends, and the lock-delay after an end.
+//! Sessions: their request formats, invalidation, and lock-delay.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::{acquires, said, send, session};
 use crate::support::agent::TestAgent;
 use crate::support::eventually;
 
-/// Starts an agent that allows short times to live, and waits until its node has its check.
+/// Starts an agent that allows short TTLs, and waits until its node has its check.
 async fn agent(limits: Value) -> TestAgent {
     let config = json!({"session_ttl_min": "100ms", "limits": limits});
     let agent = TestAgent::with(&config.to_string()).await;
@@ -147,7 +147,7 @@ async fn a_session_ends_twice_its_ttl_after_its_last_renewal() {
     assert_eq!(send(at, &renew, "").await.json()[0]["ID"], id);
     assert_eq!(wait("15s").await, 404);
     assert!(clock::now() - renewed >= Duration::from_secs(3));
-    // A lock-delay of a millisecond does not turn away the next holder.
+    // A lock-delay of one millisecond does not block the next holder.
     assert!(acquires(at, "k", &lasting).await);
     assert_eq!(send(at, &renew, "").await.status, 404);
     agent.stop().await;

@@ -47,7 +47,7 @@ async fn operations_see_each_other_and_share_one_index() {
     let read = transact(at, &[on_node("get", 0), on_check("get")]).await;
     assert_eq!(read.json()["Results"][1]["Check"]["ServiceName"], "web");
     assert_eq!(read.header("X-Consul-KnownLeader"), Some("true"));
-    // The id of a service is enough, and the reads before made no entry in the log.
+    // A service ID alone is enough, and the preceding reads added no log entry.
     let removals = [
         on_service("delete", &json!({"ID": "s"})),
         on_node("delete-cas", index),
@@ -89,7 +89,7 @@ async fn a_failed_transaction_names_every_failure_and_leaves_no_trace() {
         (409, json!({"Results": null, "Errors": errors}))
     );
 
-    // A service without an id must not stand for its node.
+    // A service operation without an ID must not apply to its node.
     let wrong = [
         on_key("set", "k"),
         on_key("SET", "k"),

@@ -1,4 +1,4 @@
-//! An agent inside the test's own process, and what tests ask it.
+//! An agent that runs in the test's own process, with helpers to query it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -18,31 +18,31 @@ use herald_testkit::Directory;
 use super::eventually;
 use super::http::get;
 
-/// Longest time for one question or request.
+/// Timeout of one DNS query or HTTP request.
 pub(crate) const LIMIT: Duration = Duration::from_secs(10);
 
-/// A running agent on free ports of 127.0.0.1. Stop it at the end: dropping leaves its threads to
-/// the runtime.
+/// A running agent on free ports of 127.0.0.1. Call `stop` at the end of the test: dropping it
+/// leaves its threads to the runtime.
 pub(crate) struct TestAgent {
     agent: Agent,
     pub(crate) http: HttpClient,
 }
 
 impl TestAgent {
-    /// In development mode, named `n1`.
+    /// Starts an agent named `n1` in development mode.
     pub(crate) async fn start() -> Self {
         Self::with("{}").await
     }
 
-    /// The same once it is in its own catalog: what it registers of itself right after its start is
-    /// no change that a test waits for.
+    /// Starts an agent and waits until it has registered itself, so that its own registration
+    /// cannot be mistaken for the change that a test waits for.
     pub(crate) async fn settled() -> Self {
         let agent = Self::start().await;
         agent.settle().await;
         agent
     }
 
-    /// Waits until it is in its own catalog, with its check.
+    /// Waits until the agent and its check are in the catalog.
     pub(crate) async fn settle(&self) {
         eventually(async || {
             let node = get(self.http_address(), "/v1/catalog/node/n1?stale=").await;
@@ -52,24 +52,25 @@ impl TestAgent {
         .await;
     }
 
-    /// The same with a configuration file of this content.
+    /// Starts an agent with `content` as its configuration file.
     pub(crate) async fn with(content: &str) -> Self {
         Self::try_with(content).await.expect("the agent starts")
     }
 
-    /// The same, for configurations that must fail.
+    /// Starts an agent with a configuration that is expected to fail.
     pub(crate) async fn try_with(content: &str) -> Result<Self, StartError> {
         Self::try_named("n1", content).await
     }
 
-    /// The same under another name.
+    /// Tries to start an agent with the given node name.
     pub(crate) async fn try_named(name: &str, content: &str) -> Result<Self, StartError> {
         let directory = Directory::new();
         let file = directory.write("test.json", content);
         Self::start_from(name, vec![file], !content.contains("\"ports\"")).await
     }
 
-    /// The same with the configuration files of a directory, which stays for reloads.
+    /// Starts an agent from the configuration files in `directory`, which remains available for
+    /// reloads.
     pub(crate) async fn reading(directory: &Directory) -> Self {
         let started = Self::start_from("n1", vec![directory.0.clone()], true).await;
         started.expect("the agent starts")
@@ -116,27 +117,27 @@ impl TestAgent {
         })
     }
 
-    /// Where its HTTP interface listens.
+    /// Returns the address of the HTTP API.
     pub(crate) fn http_address(&self) -> SocketAddr {
         *self.agent.http_addresses().first().expect("HTTP is on")
     }
 
-    /// Where its DNS listens first.
+    /// Returns the first DNS listen address.
     pub(crate) fn dns(&self) -> SocketAddr {
         *self.agent.dns_addresses().first().expect("DNS is on")
     }
 
-    /// Where its LAN pool listens.
+    /// Returns the LAN gossip address.
     pub(crate) fn lan(&self) -> SocketAddr {
         self.agent.membership().lan.address()
     }
 
-    /// What its LAN pool tells of events from now on.
+    /// Subscribes to the user events of the LAN pool.
     pub(crate) fn lan_events(&self) -> broadcast::Receiver<UserEvent> {
         self.agent.membership().lan.events()
     }
 
-    /// Tells its LAN pool that a server was elected.
+    /// Fires a `consul:new-leader` event in the LAN pool.
     pub(crate) async fn tell_of_an_election(&self) {
         let told = self
             .agent
@@ -146,24 +147,24 @@ impl TestAgent {
         told.await.expect("the event is short");
     }
 
-    /// Where its WAN pool listens.
+    /// Returns the WAN gossip address.
     pub(crate) fn wan(&self) -> SocketAddr {
         let wan = self.agent.membership().wan.as_ref();
         wan.expect("it is a server").address()
     }
 
-    /// Where its agent RPC listens.
+    /// Returns the address of the agent RPC.
     pub(crate) fn rpc(&self) -> SocketAddr {
         self.agent.rpc_address().expect("it is a server")
     }
 
-    /// Asks `NAME TYPE` in one datagram with room for 1232 octets.
+    /// Sends the query `NAME TYPE` over UDP with an EDNS size of 1232 bytes.
     pub(crate) async fn ask(&self, question: &str) -> Answer {
         let question: Question = question.parse().expect("tests ask proper questions");
         self.ask_as(Transport::Udp, question.with_edns(1232)).await
     }
 
-    /// Asks any question.
+    /// Sends an arbitrary query over `transport`.
     pub(crate) async fn ask_as(&self, transport: Transport, question: Question) -> Answer {
         let answer = ask(self.dns(), transport, &question, LIMIT).await;
         answer.expect("every accepted question is answered")
@@ -185,8 +186,8 @@ impl TestAgent {
         self.put("/v1/catalog/register", registration).await;
     }
 
-    /// Stops it. That this takes no longer than it may is a test of its own: a machine that is busy
-    /// with many tests must not fail them all.
+    /// Stops the agent. The shutdown deadline is checked by a separate test, so that a busy machine
+    /// does not fail every test here.
     pub(crate) async fn stop(self) {
         self.agent.stop().await;
     }

@@ -1,7 +1,7 @@
-//! Servers as processes of their own, each on an address of the loopback network with the usual
-//! ports; what is done to them, and what is asked of them.
+//! Servers that run as separate processes, each on its own loopback address with the default ports,
+//! and helpers to control and query them.
 //!
-//! Long, since tests ask the same server in many ways.
+//! Long, since tests query a server in many ways.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -20,14 +20,14 @@ use herald_testkit::{Directory, Process, Signal};
 
 use super::loopback;
 
-/// Longest wait for servers to agree on something: gossip believes a name at another address only
-/// half a minute after it was lost at the old one.
+/// Maximum time for servers to converge. Gossip accepts a name at a new address only 30 s after it
+/// failed at the old one.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Longest wait for an answer of DNS, which waits for nobody.
+/// Timeout of a DNS query, which never blocks on other servers.
 const DNS: Duration = Duration::from_secs(2);
-/// Longest wait for an answer of HTTP: more than a server holds a request while nobody leads.
+/// Timeout of an HTTP request: longer than a server holds a request while there is no leader.
 const HTTP: Duration = Duration::from_secs(20);
-/// What makes servers notice quickly that one of them is gone.
+/// Configuration that makes servers detect a failed peer quickly.
 pub(crate) const QUICK: &str = r#"{
     "gossip_lan": {"gossip_interval": "100ms", "probe_interval": "200ms", "probe_timeout": "100ms",
         "suspicion_mult": 3},
@@ -35,31 +35,31 @@ pub(crate) const QUICK: &str = r#"{
     "performance": {"raft_multiplier": 1, "leave_drain_time": "3s", "rpc_hold_timeout": "3s"}
 }"#;
 
-/// With this flag, gossip declares nobody dead within a test.
+/// A flag that keeps gossip from declaring any member dead during a test.
 pub(crate) const PATIENT: &str = "-hcl=gossip_lan { suspicion_mult = 100 }";
 
 /// One server, running or not.
 pub(crate) struct Server {
     pub(crate) name: String,
     pub(crate) ip: Ipv4Addr,
-    /// Where HTTP and DNS answer, if not at the same address.
+    /// The address of HTTP and DNS, which may differ from `ip`.
     pub(crate) client: Ipv4Addr,
     /// Before `directory`, so that it is dropped first.
     process: Option<Process>,
-    /// Its files; they stay when it ends.
+    /// The server's files, which survive a restart.
     pub(crate) directory: Directory,
-    /// Words before the program, which must become it.
+    /// A command prefix, such as `ip netns exec`. It must `exec` the server.
     pub(crate) behind: Vec<String>,
-    /// Further variables of its environment.
+    /// Extra environment variables.
     pub(crate) variables: Vec<(String, String)>,
-    /// Odd while it is to answer; another number in each of its lives.
+    /// Incremented on every start and stop; odd while the server is expected to respond.
     pub(crate) life: Arc<AtomicU64>,
     program: PathBuf,
     arguments: Vec<String>,
 }
 
 impl Server {
-    /// Starts the program with these arguments as they are; they must put it on `ip`.
+    /// Starts a server with exactly these arguments, which must bind it to `ip`.
     pub(crate) fn spawn(
         name: &str,
         ip: Ipv4Addr,
@@ -71,7 +71,7 @@ impl Server {
         server
     }
 
-    /// The same, not started yet.
+    /// Creates a server without starting it.
     pub(crate) fn new(
         name: &str,
         ip: Ipv4Addr,
@@ -94,7 +94,7 @@ impl Server {
         }
     }
 
-    /// Starts it, again with what it was started with before.
+    /// Starts or restarts the server with its stored arguments.
     pub(crate) fn start(&mut self) {
         assert!(self.process.is_none(), "{} runs already", self.name);
         let program = path(&self.program).to_owned();
@@ -109,14 +109,14 @@ impl Server {
         self.life.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// From now on nobody may expect an answer.
+    /// Marks the server as no longer expected to respond.
     pub(crate) fn ends(&self) {
         if self.life.load(Ordering::SeqCst) % 2 == 1 {
             self.life.fetch_add(1, Ordering::SeqCst);
         }
     }
 
-    /// Has it join these addresses from its next start on, and no others.
+    /// Replaces the `-retry-join` addresses, from the next start on.
     pub(crate) fn join_at(&mut self, others: &[Ipv4Addr]) {
         self.arguments
             .retain(|argument| !argument.starts_with("-retry-join="));
@@ -124,7 +124,7 @@ impl Server {
         self.arguments.extend(joins);
     }
 
-    /// Starts it on another address.
+    /// Starts the server on another address.
     pub(crate) fn start_at(&mut self, ip: Ipv4Addr) {
         let (old, new) = (self.ip.to_string(), ip.to_string());
         for argument in &mut self.arguments {
@@ -139,28 +139,29 @@ impl Server {
         self.start();
     }
 
-    /// Whether it runs, as far as the test knows.
+    /// Returns whether the server is running, as far as the test knows.
     pub(crate) fn runs(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Whoever answers for a server that has ended is not it.
+    /// Asserts that the process is alive, so that a response from another process on its address is
+    /// not mistaken for its own.
     ///
     /// # Panics
-    /// It has ended by itself.
+    /// Panics if the process has exited unexpectedly.
     #[track_caller]
     fn assert_lives(&self) {
         let lives = self.process.as_ref().is_none_or(Process::is_running);
         assert!(lives, "{} has ended by itself", self.name);
     }
 
-    /// Ends it as `kill -9` does.
+    /// Kills the server with SIGKILL.
     pub(crate) fn kill(&mut self) {
         self.ends();
         self.process.take().expect("it runs").kill().unwrap();
     }
 
-    /// Gives its process id.
+    /// Returns the process ID.
     pub(crate) fn process_id(&self) -> u32 {
         self.process.as_ref().expect("it runs").id()
     }
@@ -175,19 +176,19 @@ impl Server {
         process.signal(signal).unwrap();
     }
 
-    /// Ends it as an operator does who wants it back, and waits until it has ended.
+    /// Sends SIGTERM, as an operator does for a restart, and waits for the process to exit.
     pub(crate) async fn terminate(&mut self) {
         self.signal(Signal::SIGTERM);
         self.ended().await;
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit.
     pub(crate) async fn ended(&mut self) {
         self.ends();
         within(async || self.has_ended()).await;
     }
 
-    /// Whether it has ended by itself.
+    /// Returns whether the process has exited.
     pub(crate) fn has_ended(&mut self) -> bool {
         let process = self.process.as_mut().expect("it runs");
         let ended = process.exit_status().unwrap().is_some();
@@ -198,7 +199,7 @@ impl Server {
         ended
     }
 
-    /// What it has logged and printed, all starts together.
+    /// Returns the server's output, across all restarts.
     pub(crate) fn log(&self) -> String {
         let octets = std::fs::read(self.log_path()).unwrap_or_default();
         String::from_utf8_lossy(&octets).into_owned()
@@ -208,31 +209,31 @@ impl Server {
         self.directory.0.join("log")
     }
 
-    /// Asks its HTTP interface.
+    /// Returns a client for the server's HTTP API.
     pub(crate) fn http(&self) -> HttpClient {
         self.assert_lives();
         let address = SocketAddr::from((self.client, 8500)).to_string().parse();
         HttpClient::new(address.expect("it is an address"), None, HTTP)
     }
 
-    /// A read that may fail.
+    /// Sends a GET request that may fail.
     pub(crate) async fn get(&self, path: &str) -> Result<Value, RequestError> {
         self.http().get(path).await
     }
 
-    /// A write that may fail: why it did.
+    /// Sends a PUT request that may fail.
     pub(crate) async fn put(&self, path: &str, body: &Value) -> Result<(), RequestError> {
         self.http().put(path, body).await.map(drop)
     }
 
-    /// Puts a service on a node of nobody into the catalog.
+    /// Registers a service on an external node, which has no agent.
     pub(crate) async fn register(&self, service: &str, ip: Ipv4Addr) -> Result<(), RequestError> {
         let body = json!({"Node": format!("node-{service}"), "Address": ip,
             "Service": {"Service": service, "Port": 80}});
         self.put("/v1/catalog/register", &body).await
     }
 
-    /// Asks its DNS.
+    /// Sends a DNS query.
     pub(crate) async fn ask(&self, question: &str) -> Answer {
         self.assert_lives();
         let question: Question = question.parse().expect("tests ask proper questions");
@@ -241,7 +242,7 @@ impl Server {
         answer.unwrap_or_else(|error| panic!("{}: {error}", self.name))
     }
 
-    /// The same while it may not listen yet.
+    /// Resolves a service, or returns `None` if the server is not listening yet.
     pub(crate) async fn try_addresses(&self, service: &str) -> Option<Vec<String>> {
         self.assert_lives();
         let question: Question = format!("{service}.service.consul A").parse().unwrap();
@@ -250,28 +251,29 @@ impl Server {
         answer.ok().map(|answer| answer.data())
     }
 
-    /// Addresses of a service, as its DNS has them.
+    /// Resolves the addresses of a service through DNS.
     pub(crate) async fn addresses(&self, service: &str) -> Vec<String> {
         self.ask(&format!("{service}.service.consul A"))
             .await
             .data()
     }
 
-    /// Codes of the extended errors in its answer about a service (RFC 8914).
+    /// Returns the extended error codes (RFC 8914) in the DNS response for a service.
     pub(crate) async fn extended_errors(&self, service: &str) -> Vec<u16> {
         let answer = self.ask(&format!("{service}.service.consul A")).await;
         let errors = answer.message.edns.iter().flat_map(dig::extended_errors);
         errors.map(|(code, _)| code).collect()
     }
 
-    /// Address of the leader, as it knows it; empty if it knows none or does not answer.
+    /// Returns the leader's address, or an empty string if the server knows no leader or does not
+    /// respond.
     pub(crate) async fn leader(&self) -> String {
         let leader = self.get("/v1/status/leader").await;
         let leader = leader.ok().and_then(|it| it.as_str().map(str::to_owned));
         leader.unwrap_or_default()
     }
 
-    /// A figure of its metrics.
+    /// Returns the value of a metric.
     pub(crate) async fn figure(&self, name: &str) -> Option<u64> {
         let path = "/v1/agent/metrics?format=prometheus";
         let text = self
@@ -285,7 +287,7 @@ impl Server {
         value.split('.').next()?.parse().ok()
     }
 
-    /// The servers that vote, by name and address, as it knows them.
+    /// Returns the name and address of each voter that this server knows.
     pub(crate) async fn voters(&self) -> Vec<(String, String)> {
         let Ok(configuration) = self.get("/v1/operator/raft/configuration").await else {
             return Vec::new();
@@ -303,7 +305,7 @@ impl Server {
         voters
     }
 
-    /// Its catalog in one number, with the position in the log that it has applied.
+    /// Returns the applied log index and the digest of the catalog.
     pub(crate) async fn digest(&self) -> Option<(u64, String)> {
         let digest = self.get("/v1/operator/catalog/digest").await.ok()?;
         Some((
@@ -328,12 +330,12 @@ pub(crate) struct TestCluster {
 }
 
 impl TestCluster {
-    /// Starts `count` servers that wait for each other, and waits until they have a leader.
+    /// Starts `count` servers with `-bootstrap-expect`, and waits for a leader.
     pub(crate) async fn start(count: u8) -> Self {
         Self::start_with(count, &[]).await
     }
 
-    /// The same with further flags.
+    /// Like `start`, with extra flags.
     pub(crate) async fn start_with(count: u8, flags: &[&str]) -> Self {
         let mut cluster = Self::empty();
         let expect = format!("-bootstrap-expect={count}");
@@ -349,19 +351,19 @@ impl TestCluster {
         Self::start_with(3, &[PATIENT]).await
     }
 
-    /// Servers without any yet.
+    /// Creates a cluster without servers.
     pub(crate) fn empty() -> Self {
         Self {
             servers: Vec::new(),
         }
     }
 
-    /// Starts one more, which joins the first one.
+    /// Starts another server, which joins the first one.
     pub(crate) fn add(&mut self, number: u8, flags: &[&str]) -> &mut Server {
         self.add_named(&format!("s{number}"), number, flags)
     }
 
-    /// The same under another name.
+    /// Like `add`, with an explicit node name.
     pub(crate) fn add_named(&mut self, name: &str, number: u8, flags: &[&str]) -> &mut Server {
         let mut server = self.prepare(name, number, flags);
         server.start();
@@ -369,7 +371,7 @@ impl TestCluster {
         self.servers.last_mut().expect("it was put there")
     }
 
-    /// The same, neither started nor one of the servers yet.
+    /// Configures a server without starting it or adding it to the cluster.
     pub(crate) fn prepare(&self, name: &str, number: u8, flags: &[&str]) -> Server {
         let (directory, ip) = (Directory::new(), loopback(number));
         let file = directory.write("quick.json", QUICK);
@@ -382,7 +384,7 @@ impl TestCluster {
             format!("-data-dir={}", path(&directory.0.join("data"))),
             format!("-config-file={}", path(&file)),
         ];
-        // Whoever starts first is not there yet.
+        // The join target may not be listening yet.
         arguments.push("-retry-interval=1s".to_owned());
         let others = self.servers.iter().map(|server| server.ip);
         let targets = others.filter(|other| *other != ip).take(2);
@@ -396,7 +398,7 @@ impl TestCluster {
         self.client_with(name, number, &[])
     }
 
-    /// The same with further flags.
+    /// Like `client`, with extra flags.
     pub(crate) fn client_with(&self, name: &str, number: u8, flags: &[&str]) -> Server {
         let (directory, ip) = (Directory::new(), loopback(number));
         let file = directory.write("quick.json", QUICK);
@@ -415,12 +417,12 @@ impl TestCluster {
         Server::spawn(name, ip, directory, &arguments)
     }
 
-    /// Those that run.
+    /// Returns the running servers.
     pub(crate) fn running(&self) -> impl Iterator<Item = &Server> {
         self.servers.iter().filter(|server| server.runs())
     }
 
-    /// Waits until all that run agree on a leader among them; its place.
+    /// Waits until all running servers agree that one of them is the leader, and returns its index.
     pub(crate) async fn elects(&self) -> usize {
         let mut found = None;
         within(async || {
@@ -444,7 +446,7 @@ impl TestCluster {
         self.servers.iter().position(is_it)
     }
 
-    /// Waits until DNS of all that run has exactly these addresses of a service.
+    /// Waits until every running server resolves `service` to exactly these addresses.
     pub(crate) async fn all_answer(&self, service: &str, expected: &[Ipv4Addr]) {
         let mut expected: Vec<_> = expected.iter().map(ToString::to_string).collect();
         expected.sort();
@@ -463,7 +465,7 @@ impl TestCluster {
         .await;
     }
 
-    /// Waits until all that run have the same catalog; how far their logs are applied.
+    /// Waits until all running servers have the same catalog, and returns the applied log index.
     pub(crate) async fn same_catalogs(&self) -> u64 {
         let mut same = None;
         within(async || {
@@ -482,7 +484,7 @@ impl TestCluster {
         same.expect("it was waited for")
     }
 
-    /// Waits until all that run know exactly these voters, by name.
+    /// Waits until every running server knows exactly these voters.
     pub(crate) async fn all_have_voters(&self, names: &[&str]) {
         within(async || {
             for server in self.running() {
@@ -501,8 +503,8 @@ fn path(path: &Path) -> &str {
     path.to_str().expect("directories of tests are plain text")
 }
 
-/// Waits until `holds`: longer than [`super::eventually`], since programs must start and servers
-/// must miss each other first.
+/// Polls `condition` until it returns true. The timeout is longer than that of
+/// [`super::eventually`], since processes must start and failures must be detected first.
 pub(crate) async fn within(mut holds: impl AsyncFnMut() -> bool) {
     let poll = async {
         while !holds().await {

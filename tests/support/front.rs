@@ -1,4 +1,4 @@
-//! Doors in front of a running agent: TLS, a Unix socket, another address.
+//! Proxies in front of a running agent: TLS, a Unix socket, or another address.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,21 +15,21 @@ use tokio_rustls::TlsAcceptor;
 use herald_base::task::Tasks;
 use herald_testkit::Directory;
 
-/// Passes on what comes through one door until dropped.
+/// Forwards connections from one listener to an agent until it is dropped.
 pub(crate) struct Front {
-    /// Where it listens; meaningless for a Unix socket.
+    /// The listen address; meaningless for a Unix socket.
     pub(crate) address: SocketAddr,
     tasks: Tasks,
 }
 
-/// An authority and what it has signed, as PEM files in a directory.
+/// A certificate authority and the certificates it has signed, as PEM files in a directory.
 pub(crate) struct Authority {
     directory: Directory,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
 impl Front {
-    /// Listens on `listen` and passes every connection on to `agent`.
+    /// Listens on `listen` and forwards every connection to `agent`.
     pub(crate) async fn plain(listen: SocketAddr, agent: SocketAddr) -> Self {
         let listener = TcpListener::bind(listen).await.unwrap();
         let front = Self::new(listener.local_addr().unwrap());
@@ -42,8 +42,8 @@ impl Front {
         front
     }
 
-    /// The same over TLS with a certificate for `name`. Clients must present one that `clients`
-    /// has signed, if that is given.
+    /// Terminates TLS with a certificate for `name`. If `clients` is given, clients must present a
+    /// certificate signed by it.
     pub(crate) async fn tls(
         agent: SocketAddr,
         authority: &Authority,
@@ -58,7 +58,7 @@ impl Front {
             while let Ok((stream, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
                 tasks.spawn(async move {
-                    // Clients that refuse the certificate break off here.
+                    // The handshake fails if the client rejects the certificate.
                     if let Ok(stream) = acceptor.accept(stream).await {
                         pass(stream, agent).await;
                     }
@@ -68,7 +68,7 @@ impl Front {
         front
     }
 
-    /// The same on a Unix socket.
+    /// Listens on a Unix socket.
     pub(crate) fn unix(path: &Path, agent: SocketAddr) -> Self {
         let listener = UnixListener::bind(path).unwrap();
         let front = Self::new(agent);
@@ -93,18 +93,18 @@ impl Drop for Front {
     }
 }
 
-/// Carries octets both ways until one side ends.
+/// Copies bytes in both directions until one side closes.
 async fn pass(mut stream: impl AsyncRead + AsyncWrite + Unpin, agent: SocketAddr) {
     let mut agent = TcpStream::connect(agent).await.unwrap();
     drop(tokio::io::copy_bidirectional(&mut stream, &mut agent).await);
 }
 
 impl Authority {
-    /// A new one; its certificate is in `ca.pem`.
+    /// Creates a CA and writes its certificate to `ca.pem`.
     pub(crate) fn new() -> Self {
         let mut parameters = CertificateParams::default();
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        // Two authorities of one name would be told apart by their signatures only.
+        // Give each CA a unique name; otherwise only their signatures would distinguish them.
         let key = KeyPair::generate().unwrap();
         let name = format!("authority {:?}", &key.public_key_raw()[..8]);
         parameters.distinguished_name.push(DnType::CommonName, name);
@@ -114,7 +114,7 @@ impl Authority {
         Self { directory, issuer }
     }
 
-    /// Path of a file of this authority.
+    /// Returns the path of a file in the CA's directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.directory.0.join(name)
     }

@@ -1,13 +1,13 @@
-//! What clients asked of registers that hold a port or nothing, and what they saw: recorded while
-//! it happens, and checked for linearizability afterwards by the algorithm of Wing, Gong and Lowe.
+//! Records client operations on registers that hold an optional port, and checks the history for
+//! linearizability with the algorithm of Wing, Gong and Lowe.
 //!
-//! Owns the record, the clients that fill it and the verdict. How an operation is carried out is
-//! left to the caller, since servers are processes for some tests and parts of the test's own
-//! process for others.
+//! This module owns the history, the client loop and the checker. The caller executes each
+//! operation, since some tests run servers as processes and others in-process.
 //!
-//! Each key is a register of its own and checked alone: linearizability is local. The search is
-//! exponential in operations that overlap, and those of unknown fate overlap all later ones. So a
-//! key takes a bounded number of both and then makes place for the next.
+//! Each key is a separate register and is checked alone, since linearizability is local. The search
+//! is exponential in the number of overlapping operations, and an operation with an unknown outcome
+//! overlaps all later ones. So each key takes a bounded number of both, and clients then move on to
+//! the next key.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -18,28 +18,29 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use todc_utils::{Action, Specification, WGLChecker};
 
-/// Operations that one key takes.
+/// Maximum number of operations per key.
 const OPERATIONS_MAX: usize = 120;
-/// Changes of unknown fate that one key takes (those under way already may add to them).
+/// Maximum number of writes with an unknown outcome per key. Writes already in flight may exceed
+/// it.
 const UNKNOWN_MAX: usize = 6;
-/// Longest search for an order of one key's operations; usually it takes milliseconds.
+/// Timeout of the search for one key's linearization, which usually takes milliseconds.
 const SEARCH: Duration = Duration::from_secs(60);
 
-/// What a client asks of a key.
+/// An operation on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
-    /// The key has this port from then on.
+    /// Sets the key's port.
     Register(u16),
-    /// The key has none from then on.
+    /// Clears the key's port.
     Deregister,
-    /// A read as fresh as can be had.
+    /// A consistent read.
     Read,
-    /// A read as fresh as the leader's lease allows.
+    /// A read that relies on the leader's lease.
     ReadLeased,
 }
 
 impl Operation {
-    /// What the key has afterwards, if this changes it.
+    /// Returns the value that this operation writes, or `None` for a read.
     #[expect(
         clippy::option_option,
         reason = "whether it changes the key, and whether that has a port then"
@@ -53,16 +54,16 @@ impl Operation {
     }
 }
 
-/// What became of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// A change was made.
+    /// The write was applied.
     Done,
-    /// A read saw this.
+    /// The read returned this value.
     Saw(Option<u16>),
-    /// It was refused, and will never be carried out.
+    /// The operation was rejected and will never be applied.
     Nothing,
-    /// Nobody knows. A change may be made at any later time, or never.
+    /// The outcome is unknown. A write may be applied at any later time, or never.
     Unknown,
 }
 
@@ -72,11 +73,11 @@ enum Event {
     Ended(usize, Ending),
 }
 
-/// The operations on one key. The order in which they were told is what happened before what.
+/// The operations on one key, recorded in real-time order.
 #[derive(Debug, Default)]
 pub(crate) struct History(Mutex<Vec<Event>>);
 
-/// How many operations there were.
+/// Numbers of operations, by outcome.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) keys: usize,
@@ -84,9 +85,9 @@ pub(crate) struct Counts {
     pub(crate) reads: usize,
     pub(crate) leased: usize,
     pub(crate) refused: usize,
-    /// Changes of unknown fate.
+    /// Writes with an unknown outcome.
     pub(crate) unknown: usize,
-    /// Reads without an answer.
+    /// Reads without a response.
     pub(crate) unanswered: usize,
 }
 
@@ -95,19 +96,19 @@ impl History {
         self.0.lock().unwrap()
     }
 
-    /// A client is about to ask; the operation's number.
+    /// Records the invocation of an operation and returns its number.
     pub(crate) fn called(&self, operation: Operation, client: usize) -> usize {
         let mut events = self.events();
         events.push(Event::Called(operation, client));
         events.len() - 1
     }
 
-    /// The client has its answer, or has given up.
+    /// Records that the client received a response or gave up.
     pub(crate) fn ended(&self, number: usize, ending: Ending) {
         self.events().push(Event::Ended(number, ending));
     }
 
-    /// Whether the next operation is for another key.
+    /// Returns whether clients must move on to the next key.
     fn is_full(&self) -> bool {
         let events = self.events();
         let called = |event: &&Event| matches!(event, Event::Called(..));
@@ -119,7 +120,7 @@ impl History {
             || events.iter().filter(unknown).count() >= UNKNOWN_MAX
     }
 
-    /// Anything, from a client's random source. No port is registered twice.
+    /// Picks a random operation. No port is registered twice.
     fn draw(&self, random: &mut StdRng) -> Operation {
         let port = u16::try_from(self.events().len() + 1).expect("keys are retired before");
         match random.random_range(0..10) {
@@ -149,11 +150,11 @@ impl History {
         }
     }
 
-    /// Whether the key could have answered so while it did one operation after the other.
+    /// Checks that some sequential order of the operations explains every response.
     ///
     /// # Errors
-    /// It could not: the shortest beginning of the history that shows it, without what is not
-    /// needed for that.
+    /// Returns the shortest non-linearizable prefix of the history, without the operations that are
+    /// irrelevant to the violation.
     pub(crate) fn check(&self, leased: bool) -> Result<(), Violation> {
         let events: Vec<_> = self.events().clone();
         let keep: BTreeSet<_> = (0..events.len())
@@ -189,7 +190,7 @@ fn is_leased(events: &[Event], number: usize) -> bool {
 /// One register, for the checker.
 struct Register;
 
-/// What the checker is to find an order of.
+/// An operation as the checker sees it.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Change(Option<u16>),
@@ -212,7 +213,7 @@ impl Specification for Register {
     }
 }
 
-/// What all reads together have seen, of operations in `keep`.
+/// Returns the values observed by the reads in `keep`.
 fn seen(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
     let saw = |event: &Event| match event {
         Event::Ended(number, Ending::Saw(value)) if keep.contains(number) => Some(*value),
@@ -221,7 +222,7 @@ fn seen(events: &[Event], keep: &BTreeSet<usize>) -> BTreeSet<Option<u16>> {
     events.iter().filter_map(saw).collect()
 }
 
-/// Looks at the operations in `keep` only.
+/// Checks linearizability of only the operations in `keep`.
 fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
     let seen = seen(events, keep);
     let mut endings = vec![Ending::Unknown; events.len()];
@@ -236,7 +237,8 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
             _ if !keep.contains(&number) => None,
             (Ending::Saw(value), _) => Some(Step::See(value)),
             (Ending::Done, Some(to)) => Some(Step::Change(to)),
-            // In any order, what nobody has seen can be left out: no read stands right behind it.
+            // A write that no read observed can be omitted: in no valid order does a read directly
+            // follow it.
             (Ending::Unknown, Some(to)) => seen.contains(&to).then_some(Step::Change(to)),
             _ => None,
         }
@@ -259,14 +261,14 @@ fn is_linearizable(events: &[Event], keep: &BTreeSet<usize>) -> bool {
             }
         }
     }
-    // At the end it no longer matters whether they were carried out.
+    // Complete the pending operations last, where it no longer matters whether they were applied.
     actions.append(&mut open);
     actions.is_empty()
         || WGLChecker::<Register>::is_linearizable(todc_utils::History::from_actions(actions))
 }
 
-/// Leaves out reads, and changes that no read has seen: a history that has an order has one
-/// without them.
+/// Shrinks a violation by removing reads and unobserved writes. A linearizable history stays
+/// linearizable without them.
 fn without_needless(events: &[Event], mut keep: BTreeSet<usize>) -> BTreeSet<usize> {
     for number in 0..events.len() {
         let Some(operation) = operation(events, number) else {
@@ -285,7 +287,7 @@ fn without_needless(events: &[Event], mut keep: BTreeSet<usize>) -> BTreeSet<usi
     keep
 }
 
-/// A history that no order of its operations explains.
+/// A history that is not linearizable.
 #[derive(Debug)]
 pub(crate) struct Violation {
     events: Vec<Event>,
@@ -312,7 +314,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Keys that follow each other.
+/// A sequence of keys, each used until its history is full.
 #[derive(Debug)]
 pub(crate) struct Keys {
     name: String,
@@ -327,7 +329,7 @@ impl Keys {
         }
     }
 
-    /// All keys so far, by name.
+    /// Returns the name and history of every key used so far.
     pub(crate) fn all(&self) -> Vec<(String, Arc<History>)> {
         let all = self.all.lock().unwrap();
         let named = |(number, history): (usize, &Arc<History>)| {
@@ -346,7 +348,7 @@ impl Keys {
     }
 }
 
-/// One client: asks for one thing after the other as long as `goes_on`.
+/// Runs one client, which issues operations sequentially while `keep_running` returns true.
 pub(crate) async fn client(
     number: usize,
     keys: &Keys,
@@ -372,10 +374,11 @@ pub(crate) fn count(keys: &[Keys]) -> Counts {
     counts
 }
 
-/// Checks all keys, with the leased reads and without.
+/// Checks every key, both with and without the leased reads.
 ///
 /// # Panics
-/// A history has no order, or none was found in time. The text says which reads it takes to show it.
+/// Panics if a history is not linearizable or the search times out. The message says which kind of
+/// read shows the violation.
 pub(crate) fn assert_linearizable(keys: &[Keys]) -> Counts {
     for (key, history) in keys.iter().flat_map(Keys::all) {
         let (verdict, verdicts) = std::sync::mpsc::sync_channel(1);
@@ -383,7 +386,7 @@ pub(crate) fn assert_linearizable(keys: &[Keys]) -> Counts {
             let checked = history.check(false).map_err(|wrong| ("consistent", wrong));
             let checked =
                 checked.and_then(|()| history.check(true).map_err(|wrong| ("leased", wrong)));
-            // Nobody waits for a verdict that comes too late.
+            // The receiver is gone if the search has timed out.
             drop(verdict.send(checked));
         });
         match verdicts.recv_timeout(SEARCH) {

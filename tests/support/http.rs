@@ -1,4 +1,4 @@
-//! An HTTP client that can also send what no client should.
+//! A raw HTTP client that can also send malformed requests.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ pub(crate) struct Connection {
     read: Vec<u8>,
 }
 
-/// An answer.
+/// An HTTP response.
 #[derive(Clone, Debug)]
 pub(crate) struct Reply {
     /// Status code.
@@ -62,40 +62,41 @@ impl Connection {
         }
     }
 
-    /// Sends octets as they are; whether the other side still takes them.
+    /// Sends raw bytes, and returns whether the peer still accepts them.
     pub(crate) async fn send(&mut self, octets: &[u8]) -> bool {
         self.stream.write_all(octets).await.is_ok()
     }
 
-    /// Closes its half: nothing more is sent.
+    /// Shuts down the write half of the connection.
     pub(crate) async fn finish_sending(&mut self) {
         self.stream.shutdown().await.unwrap();
     }
 
-    /// Whether octets of an answer have arrived by now.
+    /// Returns whether any bytes of a response have arrived.
     pub(crate) fn has_answer(&mut self) -> bool {
         self.stream.try_read_buf(&mut self.read).is_ok() && !self.read.is_empty()
     }
 
-    /// The next answer; `None` if the connection ends before a whole header.
+    /// Reads the next response. Returns `None` if the connection closes before the end of the
+    /// header.
     pub(crate) async fn reply(&mut self) -> Option<Reply> {
         self.reply_to("GET").await
     }
 
-    /// The next answer to a request with this method (HEAD has no body).
+    /// Reads the response to a request with this method (a response to HEAD has no body).
     pub(crate) async fn reply_to(&mut self, method: &str) -> Option<Reply> {
         tokio::time::timeout(PATIENCE, self.read_reply(method))
             .await
             .expect("an answer in time")
     }
 
-    /// The same for a read that waits on purpose.
+    /// Reads the next response with a custom timeout, for blocking queries.
     pub(crate) async fn reply_within(&mut self, limit: Duration) -> Option<Reply> {
         let reply = tokio::time::timeout(limit, self.read_reply("GET")).await;
         reply.expect("an answer in time")
     }
 
-    /// Whether the other side ends the connection without sending more.
+    /// Returns whether the peer closes the connection without sending more.
     pub(crate) async fn is_closed(&mut self) -> bool {
         let more = tokio::time::timeout(PATIENCE, self.more()).await;
         !more.expect("the end in time") && self.read.is_empty()
@@ -176,7 +177,7 @@ impl Connection {
     }
 }
 
-/// One request on a connection of its own.
+/// Sends one request on a new connection.
 pub(crate) async fn request(
     address: SocketAddr,
     method: &str,
@@ -198,12 +199,12 @@ pub(crate) async fn request(
     connection.reply_to(method).await.expect("an answer")
 }
 
-/// GET.
+/// Sends a GET request.
 pub(crate) async fn get(address: SocketAddr, path: &str) -> Reply {
     request(address, "GET", path, &[], "").await
 }
 
-/// PUT.
+/// Sends a PUT request.
 pub(crate) async fn put(address: SocketAddr, path: &str, body: &str) -> Reply {
     request(address, "PUT", path, &[], body).await
 }

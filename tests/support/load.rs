@@ -1,15 +1,15 @@
-//! What must hold whatever happens to the servers of a cluster, watched while it happens.
+//! Background load that checks a cluster's invariants while a test injects faults.
 //!
-//! Each server gets three tasks: one registers services under names of their own and remembers what
-//! was acknowledged; one asks DNS; one reads the index of the catalog. [`Load::finish`] tells what
-//! they have seen:
+//! Each server gets three kinds of task: one registers uniquely named services and records which
+//! were acknowledged, one queries DNS, and one reads the catalog index. [`Load::finish`] checks
+//! that:
 //!
-//! 1. no registration that was acknowledged is lost (how many were not shown at once by whoever
-//!    acknowledged them is told);
-//! 2. no server that has answered a question of DNS since its start leaves one without the answer;
-//! 3. the index of stale reads never goes back while a server runs, and that of default reads never
-//!    goes back at all, whichever servers are asked one after the other;
-//! 4. in the end all servers have the same catalog.
+//! 1. no acknowledged registration is lost (it also prints how many were not immediately visible
+//!    on the server that acknowledged them);
+//! 2. once a server has answered a DNS query after starting, it answers all later ones;
+//! 3. the index of stale reads never decreases while a server runs, and the index of default reads
+//!    never decreases at all, whichever servers are queried in turn;
+//! 4. all servers end up with the same catalog.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -27,23 +27,22 @@ use herald_client::http::{HttpClient, Method, RequestError};
 
 use super::cluster::{TestCluster, within};
 
-/// The service that is there from the beginning.
+/// The service that is registered before the load starts.
 const STEADY: &str = "steady";
-/// Where it is, and where all others are.
+/// The address of every service that the load registers.
 const PLACE: Ipv4Addr = Ipv4Addr::new(10, 9, 9, 9);
-/// Between two registrations, questions or reads of one task. Two cores must do for several
-/// clusters at a time.
+/// Interval between two requests of one task. It must let several clusters run on two cores.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Longest wait for DNS, which waits for nobody; the question is repeated meanwhile.
+/// Timeout of a DNS query, including retries. DNS never blocks on other servers.
 const DNS: Duration = Duration::from_secs(3);
-/// Longest wait for a write or a read: longer than a server holds it while nobody leads.
+/// Timeout of an HTTP request: longer than a server holds a request while there is no leader.
 const HTTP: Duration = Duration::from_secs(15);
-/// Names that DNS is asked for in the end, at each server.
+/// Maximum number of names resolved at each server in the final check.
 const ASKED_MAX: usize = 50;
-/// No figure of a load counts before the tasks have had so many turns.
+/// Minimum number of operations of each kind for the run to be meaningful.
 const TURNS_MIN: u64 = 10;
 
-/// The load on a cluster and what watches it.
+/// The tasks that load a cluster and check its invariants.
 pub(crate) struct Load {
     shared: Arc<Shared>,
     tasks: Tasks,
@@ -53,9 +52,9 @@ struct Shared {
     targets: Vec<Target>,
     /// Names of services.
     acknowledged: Mutex<BTreeSet<String>>,
-    /// What must not be, in words.
+    /// Descriptions of violated invariants.
     broken: Mutex<Vec<String>>,
-    /// The highest index of a default read, of any server.
+    /// The highest index that any server returned for a default read.
     highest: AtomicU64,
     answers: AtomicU64,
     reads: AtomicU64,
@@ -72,7 +71,7 @@ struct Target {
 }
 
 impl Load {
-    /// Begins, with the servers that the cluster has now, once all answer for a first service.
+    /// Starts the load on the cluster's current servers, once all of them resolve a first service.
     pub(crate) async fn begin(cluster: &TestCluster) -> Self {
         within(async || cluster.servers[0].register(STEADY, PLACE).await.is_ok()).await;
         cluster.all_answer(STEADY, &[PLACE]).await;
@@ -105,14 +104,15 @@ impl Load {
         load
     }
 
-    /// Registrations that a server has acknowledged so far.
+    /// Returns how many registrations a server has acknowledged so far.
     pub(crate) fn acknowledged_by(&self, place: usize) -> u64 {
         self.shared.targets[place]
             .acknowledged
             .load(Ordering::SeqCst)
     }
 
-    /// Waits until these servers have acknowledged more, several times each, and nothing is broken.
+    /// Waits until each of these servers has acknowledged several more registrations, and checks
+    /// the invariants.
     pub(crate) async fn goes_on_at(&self, places: &[usize]) {
         self.validate();
         let before: Vec<_> = places.iter().map(|it| self.acknowledged_by(*it)).collect();
@@ -124,14 +124,14 @@ impl Load {
         self.validate();
     }
 
-    /// Says at once what is broken already.
+    /// Panics if an invariant has already been violated.
     #[track_caller]
     pub(crate) fn validate(&self) {
         let broken = self.shared.broken.lock().unwrap();
         assert!(broken.is_empty(), "{}", broken.join("\n"));
     }
 
-    /// Ends the load, waits until all servers agree, and checks that all that was to hold held.
+    /// Stops the load, waits for the servers to converge, and checks all invariants.
     pub(crate) async fn finish(self, cluster: &TestCluster) {
         assert!(self.tasks.stop(HTTP).await, "the load ends");
         self.validate();
@@ -168,7 +168,7 @@ impl Load {
 impl Shared {
     fn broken(&self, what: impl Display) {
         let mut broken = self.broken.lock().unwrap();
-        // The first ones tell enough.
+        // The first few are enough for a diagnosis.
         if broken.len() < 20 {
             broken.push(what.to_string());
         }
@@ -176,7 +176,7 @@ impl Shared {
 }
 
 impl Target {
-    /// In which of its lives it is to answer, if it is.
+    /// Returns the server's generation if it is expected to respond.
     fn life(&self) -> Option<u64> {
         Some(self.life.load(Ordering::SeqCst)).filter(|life| life % 2 == 1)
     }
@@ -192,7 +192,8 @@ impl Target {
         ask(server, Transport::Udp, &question.with_edns(1232), DNS).await
     }
 
-    /// Asks in a life in which it has answered before; what is wrong, if it is in that life still.
+    /// Resolves `service` and describes a bad response, unless the server has since stopped or
+    /// restarted.
     async fn wrong(&self, service: &str, life: u64) -> Option<String> {
         let answer = self.ask(service).await;
         let what = match answer {
@@ -204,7 +205,7 @@ impl Target {
     }
 }
 
-/// Registers at one server, again and again.
+/// Registers services at one server in a loop.
 async fn register(shared: Arc<Shared>, place: usize) {
     let target = &shared.targets[place];
     for number in 0_u64.. {
@@ -222,7 +223,8 @@ async fn register(shared: Arc<Shared>, place: usize) {
             shared.refused.fetch_add(1, Ordering::SeqCst);
             continue;
         }
-        // Whoever acknowledges shows it at once, unless the leader is slow to say what is decided.
+        // The acknowledging server shows the write immediately, unless the leader is slow to
+        // announce the commit.
         if target.wrong(&name, life).await.is_some() {
             shared.late.fetch_add(1, Ordering::SeqCst);
         }
@@ -231,7 +233,7 @@ async fn register(shared: Arc<Shared>, place: usize) {
     }
 }
 
-/// Asks one server for the service that is always there.
+/// Resolves the steady service at one server in a loop.
 async fn resolve(shared: Arc<Shared>, place: usize) {
     let target = &shared.targets[place];
     let mut answered = None;
@@ -244,14 +246,15 @@ async fn resolve(shared: Arc<Shared>, place: usize) {
                 answered = Some(life);
                 shared.answers.fetch_add(1, Ordering::SeqCst);
             }
-            // It starts, and may have nothing yet.
+            // A server that is still starting may have no data, so only failures after its first
+            // answer count.
             Some(wrong) if answered == Some(life) => shared.broken(wrong),
             _ => {}
         }
     }
 }
 
-/// Follows the index of the catalog at one server.
+/// Polls the catalog index at one server, and checks that it never decreases.
 async fn read(shared: Arc<Shared>, place: usize, stale: bool) {
     let target = &shared.targets[place];
     let path = if stale {

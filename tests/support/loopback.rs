@@ -1,4 +1,4 @@
-//! Loopback addresses of a test's own, so that its agents can listen on the default ports.
+//! Loopback addresses private to a test, so that its agents can listen on the default ports.
 
 use std::net::Ipv4Addr;
 use std::os::linux::net::SocketAddrExt as _;

@@ -1,4 +1,4 @@
-//! What the tests share.
+//! Helpers shared by the integration tests.
 
 pub(crate) mod agent;
 pub(crate) mod cluster;
@@ -18,10 +18,10 @@ use std::time::Duration;
 
 pub(crate) use loopback::loopback;
 
-/// Waits until `holds`, at most 10 s.
+/// Polls `condition` until it returns true, for at most 10 s.
 ///
 /// # Panics
-/// It does not hold in time.
+/// Panics on timeout.
 pub(crate) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
     let poll = async {
         while !holds().await {

@@ -1,6 +1,6 @@
-//! A network of a test's own, whose machines can be made deaf or mute: network namespaces, joined
-//! by two bridges. Servers speak to each other over one, which is cut; the test asks them over the
-//! other, which never is.
+//! A private network in which a test can partition machines: network namespaces joined by two
+//! bridges. Servers talk to each other over one bridge, where packets can be dropped. The test
+//! queries them over the other, which is never cut.
 
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -11,28 +11,28 @@ use herald_testkit::Directory;
 
 use super::cluster::{QUICK, Server, TestCluster};
 
-/// What a machine cannot do any more on the network of the servers.
+/// Which traffic of a machine is dropped on the server network.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Cut {
-    /// It sends, and receives nothing.
+    /// Inbound packets are dropped; the machine can still send.
     Deaf,
-    /// Neither.
+    /// All packets are dropped.
     Off,
-    /// Neither by gossip; all else goes on.
+    /// Only gossip is dropped, in both directions.
     Gossip,
 }
 
-/// The network. While it is there, this thread is in a namespace of its own: its sockets, and the
-/// programs that it starts, are nowhere else.
+/// The network. While it exists, the calling thread is in a private namespace, along with its
+/// sockets and the processes it starts.
 pub(crate) struct Network {
-    /// Begins the names of the namespaces; no other test has it.
+    /// The prefix of the namespace names, unique to this test.
     name: String,
     machines: u8,
     outside: File,
 }
 
 impl Network {
-    /// A network of so many machines. Needs root, `ip` and `nft`.
+    /// Creates a network with this many machines. Needs root, `ip` and `nft`.
     pub(crate) fn new(test: &str, machines: u8) -> Self {
         let name = format!("herald-{}-{test}", std::process::id());
         let outside = File::open("/proc/thread-self/ns/net").unwrap();
@@ -82,22 +82,22 @@ impl Network {
         format!("{}-{number}", self.name)
     }
 
-    /// Where a machine is for the other servers.
+    /// Returns a machine's address on the server network.
     fn ip(number: u8) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, 0, number)
     }
 
-    /// A server on each machine; waits until they have a leader.
+    /// Starts a server on each machine, and waits for a leader.
     pub(crate) async fn cluster(&self) -> TestCluster {
         self.cluster_of(self.machines).await
     }
 
-    /// A server on each of the first `count` machines; waits until they have a leader.
+    /// Starts a server on each of the first `count` machines, and waits for a leader.
     pub(crate) async fn cluster_of(&self, count: u8) -> TestCluster {
         self.cluster_with(count, &[]).await
     }
 
-    /// The same with these flags.
+    /// Like `cluster_of`, with extra flags.
     pub(crate) async fn cluster_with(&self, count: u8, flags: &[&str]) -> TestCluster {
         let mut cluster = TestCluster::empty();
         for number in 1..=count {
@@ -110,12 +110,12 @@ impl Network {
         cluster
     }
 
-    /// A client agent on the machine `number`.
+    /// Starts a client agent on machine `number`.
     pub(crate) fn client(&self, number: u8) -> Server {
         self.start(number, &[])
     }
 
-    /// Starts an agent on a machine, which joins those before.
+    /// Starts an agent on a machine. It joins the agents on lower-numbered machines.
     pub(crate) fn start(&self, number: u8, further: &[String]) -> Server {
         let (directory, name) = (Directory::new(), format!("s{number}"));
         let (file, data) = (
@@ -144,7 +144,7 @@ impl Network {
         server
     }
 
-    /// Cuts the server at this place of the cluster off.
+    /// Partitions the server with this index from the cluster.
     pub(crate) fn cut(&self, place: usize, cut: Cut) {
         let machine = self.machine(place);
         let hooks: &[&str] = match cut {
@@ -168,7 +168,8 @@ impl Network {
         }
     }
 
-    /// Makes the server at `place` deaf to `others` on port 8300; gossip and agents still reach it.
+    /// Drops port 8300 traffic from `others` to the server with this index. Gossip and agents still
+    /// reach it.
     pub(crate) fn cut_from_raft(&self, place: usize, others: &[Ipv4Addr]) {
         for other in others {
             for port in ["sport", "dport"] {
@@ -178,7 +179,7 @@ impl Network {
         }
     }
 
-    /// Makes a server hear and be heard again.
+    /// Removes all partitions of a server.
     pub(crate) fn heal(&self, place: usize) {
         heal_all(&self.machine(place)).unwrap();
     }
@@ -194,13 +195,13 @@ impl Drop for Network {
         setns(&self.outside, CloneFlags::CLONE_NEWNET).unwrap();
         let machines = (1..=self.machines).map(|number| self.namespace(number));
         for namespace in machines.chain([self.name.clone()]) {
-            // It may not have come to be.
+            // The namespace may never have been created.
             drop(run(&["ip", "netns", "delete", &namespace]));
         }
     }
 }
 
-/// Chains without rules.
+/// Resets a machine's nftables chains to empty.
 fn heal_all(machine: &str) -> Result<(), String> {
     nft(machine, &["add", "table", "inet", "cut"])?;
     nft(machine, &["delete", "table", "inet", "cut"])?;
@@ -212,7 +213,7 @@ fn heal_all(machine: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Where the test asks a machine.
+/// Returns the address at which the test queries a machine.
 fn asked(number: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 78, 0, number)
 }
@@ -221,7 +222,7 @@ fn nft(machine: &str, words: &[&str]) -> Result<(), String> {
     run(&[&["ip", "netns", "exec", machine, "nft"], words].concat())
 }
 
-/// Runs a program of the system that ends at once.
+/// Runs a short-lived system command.
 pub(crate) fn run(words: &[&str]) -> Result<(), String> {
     let (program, arguments) = words.split_first().expect("there is a program");
     let done = herald_testkit::command(program).args(arguments).output();

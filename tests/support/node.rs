@@ -1,4 +1,5 @@
-//! One node: catalog, proposer, directory, services of the node and API, without DNS sockets.
+//! A single in-process node with the store, Raft, local services and the HTTP API, but no DNS
+//! sockets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,16 +28,16 @@ use herald_types::{Member, MemberStatus, Meta, NodeId};
 
 use super::http::{Reply, get, put};
 
-/// User events that may wait to be looked at.
+/// Capacity of the user event queue.
 const EVENTS_WAITING_MAX: usize = 1_024;
 
 /// A running node named `n1`.
 pub(crate) struct Node {
-    /// Where its API listens.
+    /// The address of the HTTP API.
     pub(crate) address: SocketAddr,
-    /// Its catalog.
+    /// Reads the node's catalog.
     pub(crate) reader: Reader,
-    /// What its pool is told; tests speak for it.
+    /// Injects user events as if they came from the gossip pool.
     pub(crate) tell: broadcast::Sender<UserEvent>,
     tasks: Tasks,
 }
@@ -81,7 +82,7 @@ impl Control for NodeControl {
     }
 }
 
-/// A pool of one: a server at `node`.
+/// Returns a member list with a single server, `node`.
 fn members(node: &herald_types::Node) -> Arc<[Member]> {
     let agent = tags::Agent {
         node: node.name.clone(),
@@ -108,7 +109,7 @@ fn members(node: &herald_types::Node) -> Arc<[Member]> {
     [member].into()
 }
 
-/// Keeps the catalog in line with the members, as a server does.
+/// Starts the leader task that reconciles the catalog with the members.
 fn start_duties(node: &herald_types::Node, reader: &Reader, proposer: &raft::Raft, tasks: &Tasks) {
     let config = leader::Config {
         node: node.clone(),
@@ -119,7 +120,7 @@ fn start_duties(node: &herald_types::Node, reader: &Reader, proposer: &raft::Raf
 }
 
 impl Node {
-    /// Starts with the defaults; its own entries are in the catalog.
+    /// Starts a node with the default settings, and waits until it is in the catalog.
     pub(crate) async fn start() -> Self {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let (writer, reader) = store::open_server();
@@ -180,30 +181,30 @@ impl Node {
         node
     }
 
-    /// GET.
+    /// Sends a GET request.
     pub(crate) async fn get(&self, path: &str) -> Reply {
         get(self.address, path).await
     }
 
-    /// PUT whatever comes of it.
+    /// Sends a PUT request without checking the response.
     pub(crate) async fn put(&self, path: &str, body: &str) -> Reply {
         put(self.address, path, body).await
     }
 
-    /// PUT that succeeds without a result.
+    /// Sends a PUT request and asserts an empty 200 response.
     pub(crate) async fn does(&self, path: &str, body: &str) {
         let reply = self.put(path, body).await;
         assert_eq!((reply.status, &*reply.text()), (200, ""), "{path} {body}");
         assert_eq!(reply.header("Content-Type"), None, "{path}");
     }
 
-    /// Registers a service that the agent takes.
+    /// Registers a service and asserts that the agent accepts it.
     pub(crate) async fn register(&self, body: Value) {
         self.does("/v1/agent/service/register", &body.to_string())
             .await;
     }
 
-    /// Number of instances of a service that DNS would answer.
+    /// Returns the number of instances of a service that are eligible for DNS answers.
     pub(crate) fn answered(&self, service: &str) -> usize {
         let slot = self.reader.dns().service(service.as_bytes());
         let view = slot.and_then(|slot| slot.load().clone());

@@ -1,4 +1,4 @@
-//! Catalog, proposer, directory and API started directly, without an agent around them.
+//! The store, Raft and the HTTP API, started in-process without an agent.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,13 +24,13 @@ use herald_types::{Member, MemberStatus, Meta, NodeId};
 
 /// A running API with an empty catalog.
 pub(crate) struct Parts {
-    /// Where it listens.
+    /// The address of the HTTP API.
     pub(crate) address: SocketAddr,
-    /// Where its log can be listened to; tests write it.
+    /// The source of the log stream; tests write to it.
     pub(crate) monitor: Monitor,
-    /// Its figures.
+    /// The metrics registry.
     pub(crate) metrics: Metrics,
-    /// What it runs on; dropped without stopping, the test's runtime ends it.
+    /// The background tasks. If they are not stopped, they end with the test's runtime.
     pub(crate) tasks: Tasks,
 }
 
@@ -87,7 +87,7 @@ impl Control for TestControl {
     }
 }
 
-/// Defaults of the API on a free port.
+/// Returns the default HTTP configuration, on a free port.
 pub(crate) fn config() -> http::Config {
     http::Config {
         listen: vec![SocketAddr::from(([127, 0, 0, 1], 0))],
@@ -102,13 +102,13 @@ impl Parts {
         Self::start_with(config(), false).await
     }
 
-    /// Starts with other bounds, or in development mode.
+    /// Starts with a custom configuration, optionally in development mode.
     pub(crate) async fn start_with(config: http::Config, development: bool) -> Self {
         let heard = broadcast::channel(1).1;
         Self::start_as(config, development, None, heard, Arc::new(AllowAll)).await
     }
 
-    /// Starts with the defaults, in these pools; a server if it is in a WAN pool.
+    /// Starts with the defaults as a member of these pools. It is a server if it has a WAN pool.
     pub(crate) async fn start_in(membership: Membership) -> Self {
         let heard = membership.lan.events();
         Self::start_as(config(), false, Some(membership), heard, Arc::new(AllowAll)).await
@@ -184,7 +184,7 @@ impl Drop for Parts {
     }
 }
 
-/// Services of the node that sync to a catalog of their own: the API's stays empty.
+/// Starts local services that sync to a separate catalog, so that the API's catalog stays empty.
 async fn local_elsewhere(bounds: &api::Config, metrics: &Metrics, tasks: &Tasks) -> local::Local {
     let (writer, reader) = store::open_server();
     let proposer = raft::alone(writer, metrics, tasks).await;

@@ -1,5 +1,5 @@
-//! Peers of health checks, each on a free port of 127.0.0.1, with a certificate of their own where
-//! they speak TLS.
+//! Targets for health checks, each on a free port of 127.0.0.1 and with a self-signed certificate
+//! if it uses TLS.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 
 use herald_base::task::Tasks;
 
-/// A byte stream of either kind.
+/// A plain or TLS byte stream.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
@@ -20,7 +20,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// A connection that a peer has accepted.
 pub(crate) type Accepted = Box<dyn Stream>;
 
-/// A running peer; it goes with the test.
+/// A running check target. It stops when dropped.
 pub(crate) struct Peer {
     pub(crate) address: SocketAddr,
     tasks: Tasks,
@@ -32,14 +32,14 @@ impl Drop for Peer {
     }
 }
 
-/// Name, certificate and key of a server that nobody knows.
+/// The self-signed certificate and key of a server.
 pub(crate) struct Identity {
     pub(crate) certificate: CertificateDer<'static>,
     acceptor: TlsAcceptor,
 }
 
 impl Identity {
-    /// An identity for `name` that offers `protocol`.
+    /// Creates an identity for `name` that offers the ALPN `protocol`.
     pub(crate) fn new(name: &str, protocol: &[u8]) -> Self {
         let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
         let certificate = made.cert.der().clone();
@@ -60,7 +60,7 @@ impl Identity {
 }
 
 impl Peer {
-    /// Hands each connection to `serve`, secured if there is an identity.
+    /// Passes each connection to `serve`, over TLS if there is an identity.
     pub(crate) async fn start<F, R>(identity: Option<&Identity>, serve: F) -> Self
     where
         F: Fn(Accepted) -> R + Clone + Send + Sync + 'static,
@@ -83,7 +83,8 @@ impl Peer {
         Self { address, tasks }
     }
 
-    /// An HTTP/1 server that sends what `answer` makes of a request, and closes.
+    /// Starts an HTTP/1 server that sends the response that the closure builds from the request,
+    /// then closes.
     pub(crate) async fn http<F>(identity: Option<&Identity>, answer: F) -> Self
     where
         F: Fn(&str) -> String + Clone + Send + Sync + 'static,
@@ -93,7 +94,7 @@ impl Peer {
             async move {
                 let request = read_request(&mut stream).await;
                 let octets = answer(&request);
-                // The check may have gone already.
+                // The check may have disconnected already.
                 let _ = stream.write_all(octets.as_bytes()).await;
                 let _ = stream.shutdown().await;
             }
@@ -112,24 +113,24 @@ async fn secure(stream: TcpStream, acceptor: Option<TlsAcceptor>) -> Option<Acce
     }
 }
 
-/// An address on which nobody listens.
+/// Returns an address on which nothing listens.
 pub(crate) fn nobody() -> SocketAddr {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap()
 }
 
-/// An answer with a body.
+/// Formats an HTTP response with a body.
 pub(crate) fn answer(status: &str, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
-/// An answer that leads elsewhere.
+/// Formats a redirect response.
 pub(crate) fn redirect(location: &str) -> String {
     format!("HTTP/1.1 302 Found\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n")
 }
 
-/// A request with its body, if its length is given.
+/// Reads a request, including its body if it has a `Content-Length`.
 pub(crate) async fn read_request(stream: &mut dyn Stream) -> String {
     let mut octets = Vec::new();
     let mut text = String::new();

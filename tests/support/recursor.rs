@@ -1,4 +1,4 @@
-//! A recursor whose responses a test scripts.
+//! A fake recursor with scripted responses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,14 +16,14 @@ use herald_base::task::Tasks;
 /// The TTL of all scripted records, in seconds.
 pub(crate) const DAY: u32 = 86_400;
 
-/// Serves UDP until the test ends. Where `respond` gives `None`, the query is dropped.
+/// Serves UDP until the test ends. A query is dropped if `respond` returns `None`.
 pub(crate) async fn scripted(
     respond: impl FnMut(&Message) -> Option<Message> + Send + 'static,
 ) -> SocketAddr {
     delayed(Duration::ZERO, respond).await
 }
 
-/// The same, with each response sent after `delay`.
+/// Like `scripted`, but sends each response after `delay`.
 pub(crate) async fn delayed(
     delay: Duration,
     mut respond: impl FnMut(&Message) -> Option<Message> + Send + 'static,
@@ -48,7 +48,7 @@ pub(crate) async fn delayed(
     address
 }
 
-/// Makes a response without records.
+/// Builds a response without records.
 pub(crate) fn empty(query: &Message, code: ResponseCode) -> Message {
     let mut response = Message::error_msg(query.id, OpCode::Query, code);
     response.metadata.recursion_available = true;
@@ -57,7 +57,7 @@ pub(crate) fn empty(query: &Message, code: ResponseCode) -> Message {
     response
 }
 
-/// Makes a response with these IPv4 addresses.
+/// Builds a response with these IPv4 addresses.
 pub(crate) fn addresses(query: &Message, addresses: &[&str]) -> Message {
     let mut response = empty(query, ResponseCode::NoError);
     for address in addresses {
@@ -70,7 +70,7 @@ pub(crate) fn addresses(query: &Message, addresses: &[&str]) -> Message {
     response
 }
 
-/// Makes an NXDOMAIN that may be cached for a day.
+/// Builds an NXDOMAIN response that may be cached for a day.
 pub(crate) fn denial(query: &Message) -> Message {
     let mut response = empty(query, ResponseCode::NXDomain);
     let soa = SOA::new(Name::root(), Name::root(), 1, 1, 1, 1, DAY);
@@ -78,12 +78,12 @@ pub(crate) fn denial(query: &Message) -> Message {
     response
 }
 
-/// Whether the name of `query` begins with `prefix`.
+/// Returns whether the queried name starts with `prefix`.
 pub(crate) fn asks(query: &Message, prefix: &str) -> bool {
     query.queries[0].name.to_ascii().starts_with(prefix)
 }
 
-/// Makes a recursive query for the IPv4 addresses of `name`.
+/// Builds a recursive A query for `name`.
 pub(crate) fn query(name: &str) -> Message {
     let mut query = Message::query();
     query.metadata.recursion_desired = true;

@@ -1,4 +1,4 @@
-//! An HTTP server that answers as a test tells it, for what a real agent does not do on demand.
+//! An HTTP server with scripted responses, for behaviour that a real agent does not show on demand.
 
 use std::net::SocketAddr;
 
@@ -8,19 +8,19 @@ use tokio::sync::mpsc;
 
 use herald_base::task::Tasks;
 
-/// Most requests that wait to be looked at.
+/// Capacity of the queue of received requests.
 const REQUESTS_MAX: usize = 64;
 
-/// Answers one connection after the other, each with the next answer, then closes it.
+/// Serves connections one at a time: sends the next scripted response, then closes.
 pub(crate) struct Script {
-    /// Where it listens.
+    /// The listen address.
     pub(crate) address: SocketAddr,
     requests: mpsc::Receiver<String>,
     tasks: Tasks,
 }
 
 impl Script {
-    /// Answers with `answers`, in order, then listens no more.
+    /// Sends the responses in order, then stops listening.
     pub(crate) async fn start(answers: Vec<String>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -40,7 +40,7 @@ impl Script {
         }
     }
 
-    /// The next request: its head, up to the empty line.
+    /// Returns the head of the next request, up to the empty line.
     pub(crate) async fn request(&mut self) -> String {
         let request = tokio::time::timeout(super::agent::LIMIT, self.requests.recv()).await;
         request
@@ -64,13 +64,13 @@ pub(crate) async fn head(stream: &mut TcpStream) -> String {
     String::from_utf8(head).unwrap()
 }
 
-/// A whole answer with an index.
+/// Formats a 200 response with an `X-Consul-Index`.
 pub(crate) fn indexed(index: u64, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 200 OK\r\nX-Consul-Index: {index}\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
-/// A whole answer of this status.
+/// Formats a response with this status.
 pub(crate) fn status(status: &str, body: &str) -> String {
     let length = body.len();
     format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{body}")

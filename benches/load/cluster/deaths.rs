@@ -72,7 +72,7 @@ const FAULTS: [(Fault, &str, &str); 4] = [
     (Fault::Frozen, "process frozen", "median <= 2.5 s"),
 ];
 
-/// What a restart of an agent has caused.
+/// The measured effects of restarting an agent.
 struct Restart {
     back_after: Duration,
     lookups: usize,

@@ -22,7 +22,7 @@ use crate::time::{scaled, seconds};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The title and the bar of each metric that [`sample`] returns.
+/// The title and the target of each metric that [`sample`] returns.
 const METRICS: [(&str, &str); 7] = [
     ("bytes/s between an agent and all servers", "<= Consul"),
     ("CPU of a server for each agent, µs/s", "<= 10"),

@@ -36,12 +36,12 @@ struct Cluster {
     clients: Vec<Agent>,
 }
 
-/// The number of nodes over which registrations are spread.
+/// Returns the number of nodes over which registrations are spread.
 fn node_count() -> usize {
     size(100, 10)
 }
 
-/// The name of client agent `number`, and of its service.
+/// Returns the name of client agent `number`, and of its service.
 fn client_name(number: usize) -> String {
     format!("c{number}")
 }
@@ -226,7 +226,7 @@ impl Drop for Cluster {
     }
 }
 
-/// The services that a server has, whoever leads.
+/// The path that lists a server's services without needing a leader.
 const CATALOG_SERVICES: &str = "/v1/catalog/services?stale";
 
 /// Reads the keys of a JSON object.

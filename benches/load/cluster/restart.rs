@@ -16,7 +16,7 @@ use crate::table::Table;
 use crate::time::retry;
 
 const INSTANCES_PER_SERVICE: usize = 100;
-/// The most services that are read back.
+/// Maximum number of services that are read back.
 const VERIFIED_SERVICES: usize = 1_000;
 const TIMEOUT: Duration = Duration::from_secs(300);
 

@@ -65,7 +65,7 @@ impl Mode {
     }
 }
 
-/// What has become of the queries since the previous reading.
+/// The outcomes of the queries since the previous reading.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Outcomes {
     pub(crate) answered: usize,
@@ -73,7 +73,7 @@ pub(crate) struct Outcomes {
     pub(crate) kernel_dropped: usize,
 }
 
-/// The parent's handle of the child.
+/// The parent's handle to the child.
 pub(crate) struct Engine {
     pub(crate) address: SocketAddr,
     pub(crate) daemon: Daemon,

@@ -35,14 +35,14 @@ const SATURATION_WINDOW: usize = 1_024;
 /// After this time without a response, the queries in flight count as lost.
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// What was sent and received.
+/// Statistics of the queries sent and the responses received.
 #[derive(Default)]
 pub(crate) struct Counts {
     pub(crate) sent: usize,
     /// Responses whose RCODE is not NOERROR.
     pub(crate) errors: usize,
     pub(crate) latencies: Latencies,
-    /// The longest time by which an open loop was behind its schedule.
+    /// The maximum lag of an open loop behind its schedule.
     pub(crate) max_lag: Duration,
 }
 
@@ -88,7 +88,7 @@ impl Generator {
         })
     }
 
-    /// Measures the most responses per second that the server can send.
+    /// Measures the server's maximum responses per second.
     pub(crate) fn saturation_rate(&mut self, time: Duration) -> Result<f64> {
         let mut rate = 0.0;
         // The first half warms up.
@@ -117,7 +117,7 @@ impl Generator {
             } else if last_response.elapsed() > SILENCE {
                 let is_dead = last_response.elapsed() > scaled(Duration::from_secs(10));
                 ensure!(!is_dead, "the DNS server does not respond");
-                // Lost queries would otherwise fill the window for good.
+                // Lost queries would otherwise fill the window permanently.
                 in_flight = 0;
             }
         }
@@ -259,7 +259,7 @@ pub(crate) fn rcode(response: &[u8]) -> Option<u8> {
     response.get(3).map(|flags| flags & 0x0f)
 }
 
-/// When the kernel received the message, since the epoch.
+/// Returns when the kernel received the message, since the epoch.
 fn arrival(message: &RecvMsg<'_, '_, SockaddrStorage>) -> Duration {
     let mut controls = message.cmsgs().into_iter().flatten();
     let timestamp = controls.find_map(|control| match control {

@@ -36,7 +36,7 @@ pub(crate) enum Load<'a> {
     Dnsperf(&'a Path),
 }
 
-/// What a server has used for the responses to one load.
+/// A server's CPU cost for the responses to one load.
 pub(crate) struct Cost {
     responses: usize,
     elapsed: Duration,
@@ -75,7 +75,7 @@ impl Cost {
         per_second(self.responses, self.elapsed)
     }
 
-    /// CPU per response.
+    /// Returns the CPU per response, in microseconds.
     pub(crate) fn micros(&self) -> f64 {
         micros_each(self.cpu, self.responses)
     }

@@ -82,7 +82,7 @@ zone:
     zonefile: consul.zone
 "#;
 
-/// The ratios of CPU per response that have a bar.
+/// The ratios of CPU per response that have a target.
 const RATIOS: [(&str, &str, &str); 5] = [
     ("identity", "echo", "< 1"),
     ("herald", "identity", "<= 1.10"),

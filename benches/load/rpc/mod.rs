@@ -25,7 +25,7 @@ use crate::time::{retry, seconds};
 /// The services that blocking queries wait for, each with the same number of queries.
 const SERVICES: usize = 100;
 const QUERIES_PER_SESSION: usize = 200;
-/// The time that queries get to block, and that those of other services get to wake by mistake.
+/// How long queries get to block, and those of other services get to wake spuriously.
 const GRACE: Duration = Duration::from_millis(500);
 const WAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -111,7 +111,7 @@ struct Watchers<'a> {
     queries: JoinSet<Result<()>>,
 }
 
-/// What one change has woken.
+/// The wake-ups caused by one change.
 struct Wakeups {
     latencies: Latencies,
     of_other_services: usize,

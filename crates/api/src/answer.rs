@@ -1,4 +1,4 @@
-//! The answer to a read: its rows, redacted, on their way to an encoder.
+//! The response to a read: rows that are redacted on their way to an encoder.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::server::ReadMeta;
 use super::turns::{ROW_OCTETS, Turns};
 use super::wire::{Decode as _, DecodeError, answer_field, bounded};
 
-/// The rows of an answer, made one by one.
+/// An iterator that produces the rows of a response lazily.
 pub struct RowIter<'a, M: Read>(Box<dyn Iterator<Item = M::Row<'a>> + 'a>);
 
 impl<'a, M: Read> Iterator for RowIter<'a, M> {
@@ -26,34 +26,37 @@ impl<'a, M: Read> Iterator for RowIter<'a, M> {
     }
 }
 
-/// The answer to a read whose rows are not encoded yet.
+/// The response to a read, with its rows not yet encoded.
 pub struct Answer<M> {
     pub meta: ReadMeta,
     pub(super) method: M,
     pub(super) source: RowSource,
     pub(super) datacenter: Datacenter,
     pub(super) grants: Arc<dyn Grants>,
-    /// Whether the rows get their WAN addresses. Only the agent that a client has asked sets it.
+    /// Whether to translate addresses to their WAN form. Set only by the agent that received the
+    /// client's request.
     pub translates: bool,
 }
 
-/// The origin of an answer's rows.
+/// Where the rows of a response come from.
 pub(super) enum RowSource {
     State(Arc<State>),
-    /// A server's answer, in msgpack.
+    /// A server's response, in msgpack.
     Forwarded(Bytes),
 }
 
 impl<M: Read> Answer<M> {
-    /// Hands the rows to `encoder`. A large answer waits for one of the `turns`.
+    /// Passes the rows to `encoder`. A large response first waits for a permit from the limiter.
     ///
     /// # Errors
-    /// No turn came in time, or a server's rows cannot be decoded.
+    /// Fails if no permit becomes available in time, or if a server's rows cannot be decoded.
     pub async fn encode<T: Send + 'static>(
         self,
         turns: &Turns,
         encoder: impl FnOnce(RowIter<'_, M>) -> T + Send + 'static,
     ) -> Result<T, MethodError> {
+        // A forwarded response occupies memory while it waits, so its bytes are reserved until it
+        // is encoded.
         let (size, _reservation) = match &self.source {
             RowSource::State(state) => (self.method.size(state), None),
             RowSource::Forwarded(octets) => (
@@ -84,7 +87,7 @@ impl<M: Read> Answer<M> {
         } else {
             usize::from(!reader.nil())
         };
-        // A bad row ends the iterator; the shortened result is then thrown away.
+        // A malformed row ends the iteration, and the truncated output is discarded.
         let failure = Cell::new(None);
         let rows = (0..count).map(move |_| M::Row::read(&mut reader));
         let rows = rows.map_while(|row| row.map_err(|error| failure.set(Some(error))).ok());

@@ -1,9 +1,9 @@
-//! Decides what a token may do. herald has no access control lists, so agents use [`AllowAll`].
+//! Decides what a token may do. herald has no ACLs, so agents use [`AllowAll`].
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
-/// A kind of thing that rights apply to, under its name in Consul's ACL rules.
+/// A type of resource that permissions apply to, named as in Consul's ACL rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Resource(pub &'static str);
 
@@ -27,7 +27,7 @@ impl Resource {
     /// The sessions of a node, by its name.
     pub const SESSION: Self = Self("session");
 
-    /// Gives the right to read `name`.
+    /// Returns the permission to read `name`.
     pub fn read(self, name: &str) -> Right<'_> {
         Right {
             resource: self,
@@ -36,7 +36,7 @@ impl Resource {
         }
     }
 
-    /// Gives the right to change `name`.
+    /// Returns the permission to write `name`.
     pub fn write(self, name: &str) -> Right<'_> {
         Right {
             writes: true,
@@ -45,41 +45,42 @@ impl Resource {
     }
 }
 
-/// Access to one thing.
+/// Permission to read or write one resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Right<'a> {
-    /// The kind of thing.
+    /// The type of resource.
     pub resource: Resource,
-    /// Its name; the empty name stands for all of its kind.
+    /// The resource's name. An empty name means all resources of the type.
     pub name: &'a str,
-    /// Whether the caller changes it.
+    /// Whether this is write access.
     pub writes: bool,
 }
 
 /// Resolves tokens.
 pub trait Authorizer: Debug + Send + Sync {
-    /// Gives the rights of a token, or of the anonymous caller; `None` for an unknown token.
+    /// Returns the permissions of a token, or of the anonymous caller. Returns `None` for an
+    /// unknown token.
     fn grants(self: Arc<Self>, token: Option<&str>) -> Option<Arc<dyn Grants>>;
 }
 
-/// The rights of one token.
+/// The permissions of one token.
 pub trait Grants: Send + Sync {
-    /// Whether the token has this right.
+    /// Returns whether the token has this permission.
     fn allow(&self, right: Right<'_>) -> bool;
 }
 
-/// Refusal of a caller. Nothing changed; the call fails again until the rules change.
+/// An authorization failure. No state changed; a retry fails until the rules change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Denial {
     /// The token does not exist.
     #[error("ACL not found")]
     UnknownToken,
-    /// The token lacks a right.
+    /// The token is missing a permission.
     #[error("Permission denied")]
     MissingRight,
 }
 
-/// Gives every token every right.
+/// Grants every permission to every token.
 #[derive(Clone, Copy, Debug)]
 pub struct AllowAll;
 

@@ -1,7 +1,7 @@
-//! Answers `?cached` from the views, where the servers that have the state are elsewhere.
+//! Serves `?cached` reads from the views, on client agents and for remote datacenters.
 //!
-//! The first read starts a view of its response. Later ones take that from memory, also while no server
-//! can be reached, and learn its age.
+//! The first read starts a view of its response. Later reads are served from memory, even while no
+//! server is reachable, and report the response's age.
 
 use std::sync::{Arc, OnceLock};
 
@@ -19,21 +19,22 @@ use super::wire::{QueryMeta, decode};
 
 type FindViews = Box<dyn Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync>;
 
-/// The views that this agent has.
+/// The views from which this agent serves cached reads.
 #[derive(Default, derive_more::Debug)]
 pub(super) struct Caches {
-    /// Those of its own datacenter; a server has none.
+    /// Views of the local datacenter. Unset on a server.
     pub(super) local: OnceLock<Views>,
     #[debug(skip)]
     pub(super) foreign: OnceLock<FindViews>,
 }
 
 impl Caches {
-    /// Gives the cached response to a read, once its index is above that of `context` or the wait is over.
-    /// `None` if the cache has none and can get none; the read then takes its usual route.
+    /// Returns the cached response to a read, once its index exceeds the one in `context` or the
+    /// wait times out. Returns `None` if the response is not cached and cannot be; the read then
+    /// takes its usual route.
     ///
     /// # Errors
-    /// It was not cached, and the servers failed.
+    /// Fails if the response was not cached and the read from the servers failed.
     pub(super) async fn read(
         &self,
         config: &Config,
@@ -53,7 +54,8 @@ impl Caches {
         });
         let is_hit = views.responses.subscribe(&read).is_some();
         let seen = context.index.filter(|index| *index > Index::ZERO);
-        // An evicted blocking query returns and is sent again. If it evicted another one, they would never rest.
+        // An evicted blocking query returns and is sent again. If it then evicted another, the two
+        // would keep displacing each other.
         if !is_hit && seen.is_some() && !views.responses.has_room() {
             return Ok(None);
         }
@@ -65,7 +67,8 @@ impl Caches {
         };
         if let Some(seen) = seen {
             let change = async {
-                // The view may lag. If it stays behind, the servers count anew, which the caller must learn.
+                // The view may lag behind the caller's index. If it does not catch up, the servers'
+                // indexes were reset, and the caller must be told.
                 if timeout(AHEAD_WAIT, versions.wait_for(|it| it.index >= seen))
                     .await
                     .is_ok()

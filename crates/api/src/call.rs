@@ -1,4 +1,5 @@
-//! The way of every method: datacenter, rights, freshness, wait, read, redact.
+//! The path that every method takes: route by datacenter, authorize, ensure consistency, block,
+//! read, redact.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use super::server::{ReadMeta, Server};
 use super::views::{self, Views};
 use super::wire::{QueryMeta, decode, encode};
 
-/// The API of one agent. Clones lead to the same state.
+/// The API of one agent. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Api {
     pub(super) config: Arc<Config>,
@@ -38,26 +39,27 @@ pub struct Api {
     pub(super) caches: Arc<Caches>,
 }
 
-/// What an agent has to carry out calls.
+/// How an agent executes calls: by itself, or through its servers.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "an agent has only a few")]
 enum Role {
     Server(Server),
-    /// The same servers twice: for this datacenter, and for the others.
+    /// Two handles to the same servers: one for local calls, one for calls relayed to other
+    /// datacenters.
     Client {
         local: Arc<Remote>,
         relays: Arc<Remote>,
     },
 }
 
-/// The place where one call is carried out.
+/// Where a call is executed.
 pub(super) enum Route<'a> {
     Here(&'a Server),
     Forward(Arc<Remote>),
 }
 
 impl Api {
-    /// Makes the API of a server.
+    /// Creates the API of a server.
     pub fn new(config: Config, reader: Reader, raft: Raft) -> Self {
         let server = Server {
             config: Arc::new(config),
@@ -79,7 +81,7 @@ impl Api {
         }
     }
 
-    /// Makes the API of a client agent, which forwards calls to `servers`.
+    /// Creates the API of a client agent, which forwards calls to `servers`.
     pub fn through(config: Config, servers: Servers) -> Self {
         let config = Arc::new(config);
         let remote = |servers| Arc::new(Remote::new(servers, Arc::clone(&config)));
@@ -95,7 +97,7 @@ impl Api {
         }
     }
 
-    /// Gives a server its gossip pools. Without them it knows no other datacenter.
+    /// Sets a server's gossip pools. Without them it knows no other datacenter.
     #[must_use]
     pub fn in_pools(mut self, membership: Option<Membership>) -> Self {
         if let Role::Server(server) = &mut self.role {
@@ -104,7 +106,7 @@ impl Api {
         self
     }
 
-    /// Gives a server the other servers, which it asks to confirm a drain or for the leader's work.
+    /// Sets a server's peers, which it calls to confirm a drain or to reach the leader.
     #[must_use]
     pub fn beside(mut self, servers: Servers) -> Self {
         if let Role::Server(server) = &mut self.role {
@@ -113,7 +115,7 @@ impl Api {
         self
     }
 
-    /// Lets a server that is in the WAN pool call the servers of other datacenters.
+    /// Enables calls to other datacenters, if this server is in the WAN pool.
     #[must_use]
     pub fn across(mut self, calls: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         if let Role::Server(server) = &mut self.role {
@@ -124,19 +126,21 @@ impl Api {
         self
     }
 
-    /// Has `authorizer` decide about every call. Default: [`AllowAll`].
+    /// Sets the authorizer that checks every call. Default: [`AllowAll`].
     #[must_use]
     pub fn guarded_by(self, authorizer: Arc<dyn Authorizer>) -> Self {
         Self { authorizer, ..self }
     }
 
-    /// Answers a read: at once, or with `context.index` when its index is higher or the wait is over.
+    /// Executes a read. With `context.index`, blocks until the result's index is higher or the wait
+    /// times out.
     pub fn read<'a, M: Read>(
         &'a self,
         context: &'a RequestContext,
         request: &M::Request<'_>,
     ) -> impl Future<Output = Result<Answer<M>, MethodError>> + use<'a, M> {
         let (method, route) = (M::new(request), self.route(context));
+        // Encode before the async block, so that the future does not borrow `request`.
         let forwarded = match route {
             Ok(Route::Here(_)) => Vec::new(),
             _ => encode(request),
@@ -154,7 +158,7 @@ impl Api {
                     let (state, meta) = server.long_poll(context, &scopes).await?;
                     (RowSource::State(state), meta)
                 }
-                // Boxed, or each long poll on a server would carry the room for this.
+                // Boxed, or this large future would inflate every blocking query on a server.
                 Ok(Route::Forward(remote)) => {
                     Box::pin(self.read_remote(Ok(remote), context, &method, &forwarded)).await?
                 }
@@ -163,10 +167,10 @@ impl Api {
                 }
             };
             if context.peer.is_some() {
-                // herald has no peers, and its own rows must not pass for theirs.
+                // herald has no cluster peering, and must not return its own rows as a peer's.
                 source = RowSource::State(Arc::default());
             }
-            // Ask again: the token may have been revoked during the wait.
+            // Authorize again: the token may have been revoked during the wait.
             let grants = self.authorize(context, &method.rights())?;
             if let RowSource::State(state) = &source {
                 method.admit(state, &*grants)?;
@@ -183,8 +187,8 @@ impl Api {
         }
     }
 
-    /// Answers a read from the cache, or else forwards it. A datacenter whose servers have all failed
-    /// has no `remote`, but may be in the cache.
+    /// Serves a read from the cache, or else forwards it. If all servers of a datacenter have
+    /// failed, `remote` is an error, but the response may still be cached.
     async fn read_remote<M: Read>(
         &self,
         remote: Result<Arc<Remote>, MethodError>,
@@ -203,7 +207,8 @@ impl Api {
         forward_read(&*remote?, context, method, request).await
     }
 
-    /// Carries out a write. For a forwarded one, its server asks for the rights: they depend on the state.
+    /// Executes a write. A forwarded write is authorized by the server, because the required
+    /// permissions depend on the state.
     pub async fn write<M: Write>(
         &self,
         context: &RequestContext,
@@ -222,7 +227,8 @@ impl Api {
         }
     }
 
-    /// Asks a server what it knows by itself. Only token and datacenter of the context count.
+    /// Executes a lookup, which a server answers from its own knowledge. Only the context's token
+    /// and datacenter are used.
     pub async fn look_up<M: Lookup>(
         &self,
         context: &RequestContext,
@@ -242,7 +248,7 @@ impl Api {
         }
     }
 
-    /// Gives the rights of the caller, if they include all that are `needed`.
+    /// Returns the caller's permissions, provided that they include all of `needed`.
     ///
     /// # Errors
     /// [`MethodError::Denied`].
@@ -259,10 +265,10 @@ impl Api {
         Ok(grants)
     }
 
-    /// Refuses a request for another datacenter, where only this agent can answer.
+    /// Rejects a request for another datacenter, for endpoints that only this agent can serve.
     ///
     /// # Errors
-    /// [`MethodError::NoPathToDatacenter`], or [`MethodError::Invalid`] if a server has a path.
+    /// [`MethodError::NoPathToDatacenter`], or [`MethodError::Invalid`] if the datacenter is known.
     pub fn require_local(&self, context: &RequestContext) -> Result<(), MethodError> {
         if !self.is_foreign(context) {
             return Ok(());
@@ -274,17 +280,18 @@ impl Api {
         )))
     }
 
-    /// Whether a request is for another datacenter.
+    /// Returns whether a request is for another datacenter.
     pub fn is_foreign(&self, context: &RequestContext) -> bool {
         self.config.is_foreign(context)
     }
 
-    /// Whether this agent's clients get WAN addresses for other datacenters (`translate_wan_addrs`).
+    /// Returns whether clients get WAN addresses for other datacenters (`translate_wan_addrs`).
     pub fn translates(&self) -> bool {
         self.config.translate_wan_addrs
     }
 
-    /// Decides where a call is carried out. A client agent leaves other datacenters to its servers.
+    /// Decides where a call is executed. A client agent reaches other datacenters through its own
+    /// servers.
     pub(super) fn route(&self, context: &RequestContext) -> Result<Route<'_>, MethodError> {
         Ok(Route::Forward(
             match (&self.role, self.is_foreign(context)) {
@@ -305,7 +312,7 @@ impl Api {
         }
     }
 
-    /// Gives the servers of the datacenter, without this agent.
+    /// Returns the servers of the local datacenter, excluding this agent.
     pub(super) fn other_servers(&self) -> Option<&Remote> {
         match &self.role {
             Role::Server(server) => server.others.as_ref(),
@@ -313,7 +320,7 @@ impl Api {
         }
     }
 
-    /// Whether a request goes to servers that may be Consul's.
+    /// Returns whether a request is forwarded to servers that may run Consul.
     pub(super) fn asks_consul(&self, context: &RequestContext) -> bool {
         matches!(self.route(context), Ok(Route::Forward(remote)) if remote.asks_consul())
     }
@@ -326,11 +333,12 @@ impl Api {
     }
 }
 
-/// For the other parts of the agent.
+/// Methods used by the agent's other components.
 impl Api {
-    /// Starts the views of a client agent, which feed DNS through `writer`; `None` on a server.
+    /// Starts the views of a client agent, which feed DNS through `writer`. Returns `None` on a
+    /// server.
     ///
-    /// `heard` gets the age of a server's state each time that one answers.
+    /// Each time a server responds, the callback receives the age of that server's state.
     pub fn start_views(
         &self,
         writer: Writer,
@@ -350,10 +358,10 @@ impl Api {
         Some(views)
     }
 
-    /// Starts the views of another datacenter, as [`Api::start_views`] does.
+    /// Starts the views of a remote datacenter, like [`Api::start_views`].
     ///
     /// # Errors
-    /// A server has no path to it.
+    /// Fails if this server has no route to the datacenter.
     pub fn start_foreign_views(
         &self,
         datacenter: &Datacenter,
@@ -374,7 +382,7 @@ impl Api {
             source,
             heard,
         };
-        // The agent's metrics of views are about its own datacenter.
+        // Use a throwaway registry: the agent's view metrics cover only its own datacenter.
         Ok(Views::start(
             views::Config::foreign(),
             start,
@@ -383,7 +391,7 @@ impl Api {
         ))
     }
 
-    /// Lets cached reads of another datacenter use the views that `find` gives, or starts.
+    /// Sets the callback that finds or starts the views for cached reads of a remote datacenter.
     pub fn cache_foreign_reads(
         &self,
         find: impl Fn(Datacenter) -> BoxFuture<'static, Option<Views>> + Send + Sync + 'static,
@@ -391,59 +399,59 @@ impl Api {
         self.caches.foreign.get_or_init(|| Box::new(find));
     }
 
-    /// Waits until this server's state is as fresh as the leader's.
+    /// Waits until this server's state has caught up with the leader's.
     ///
     /// # Errors
-    /// No leader answered in time, or this is a client agent.
+    /// Fails if no leader responds in time, or if this is a client agent.
     pub async fn catch_up(&self) -> Result<(), MethodError> {
         self.server()?.raft.fresh(Consistency::Default).await?;
         Ok(())
     }
 
-    /// Counts the servers that a client agent knows; `None` on a server.
+    /// Returns the number of servers that a client agent knows, or `None` on a server.
     pub fn known_servers(&self) -> Option<usize> {
         self.remote().map(Remote::known)
     }
 
-    /// Gives the bounds of keys, transactions and sessions.
+    /// Returns the limits on keys, transactions and sessions.
     pub fn limits(&self) -> Limits {
         self.config.limits
     }
 
-    /// Gives the local datacenter.
+    /// Returns the local datacenter.
     pub fn datacenter(&self) -> &Datacenter {
         &self.config.datacenter
     }
 
-    /// Lists the known datacenters, the local one first and then the nearest.
+    /// Lists the known datacenters: the local one first, then the others by distance.
     ///
     /// # Errors
-    /// This is a client agent.
+    /// Fails on a client agent.
     pub fn datacenters(&self) -> Result<Vec<Datacenter>, MethodError> {
         Ok(self.server()?.datacenters())
     }
 
-    /// Gives the leader's address; `None` while there is no leader.
+    /// Returns the leader's address, or `None` while there is no leader.
     ///
     /// # Errors
-    /// This is a client agent.
+    /// Fails on a client agent.
     pub fn leader(&self) -> Result<Option<SocketAddr>, MethodError> {
         Ok(self.server()?.raft.status().leader_address)
     }
 
-    /// Restricts writes to the kinds of operation up to `kind`, which all servers can apply.
+    /// Restricts writes to operation kinds up to `kind`, the newest that all servers can apply.
     pub fn write_up_to(&self, kind: u16) {
         if let Role::Server(server) = &self.role {
             server.newest_kind.store(kind, Ordering::Relaxed);
         }
     }
 
-    /// Gives the memory limits of a server. They have no effect on a client agent.
+    /// Returns a server's memory limits. They have no effect on a client agent.
     pub fn capacity(&self) -> &Arc<Capacity> {
         &self.capacity
     }
 
-    /// Gives the time that a long poll waits: within the bounds, plus jitter.
+    /// Returns how long a blocking query waits: the requested time, clamped, plus jitter.
     pub fn wait(&self, context: &RequestContext) -> Duration {
         self.config.jittered_wait(context)
     }
@@ -455,6 +463,7 @@ async fn forward_read<M: Read>(
     method: &M,
     request: &[u8],
 ) -> Result<(RowSource, ReadMeta), MethodError> {
+    // Consul's servers cannot evaluate this selection, so fetch all instances and evaluate it here.
     if method.consul_cannot_select() && remote.asks_consul() {
         let mut sees_checks = false;
         for scope in method.scopes(&State::default()) {

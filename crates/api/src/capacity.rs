@@ -1,9 +1,10 @@
-//! Bounds the memory that catalog, keys and sessions take. At its limit a part does not grow, while
-//! removals, changes of status and other updates that add no bytes go on. Each has its own limit, so that none can crowd another one out.
+//! Limits the memory used by the catalog, the KV store and sessions.
 //!
-//! Owns the limits, and counts what is on its way into the log; `store` counts what it has. What
-//! servers write by themselves (members with `serfHealth`, the service `consul`) goes to the log
-//! without passing here.
+//! A table at its limit stops growing, but still accepts deletions, status changes and other
+//! updates that add no bytes. Each table has its own limit, so that none can crowd out another.
+//!
+//! This module holds the limits and counts writes in flight; `store` counts what is stored. Writes
+//! that servers originate (members with `serfHealth`, the `consul` service) bypass it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,52 +15,53 @@ use herald_store::txn::Step;
 use herald_store::{self as store, Reader, State, session};
 use herald_types::{Check, NODE_MAINTENANCE, maintained_service};
 
-/// Size up to which a maintenance check enters a full catalog. Each node or service has at most two.
+/// Maximum size of a maintenance check that a full catalog still accepts. A node or service has at
+/// most two.
 const MAINTENANCE_BYTES: u64 = 2048;
-/// What is kept of the reason of a larger one.
+/// Length to which the reason of a larger maintenance check is truncated.
 const REASON_BYTES: usize = 256;
 
-/// A part of the state has no room for a new entry. Nothing changed; the same write succeeds once others
-/// have gone, or the limit is higher. Begins with the text by which client agents know a refusal.
+/// A table has no capacity for a new entry. No state changed; a retry succeeds once entries are
+/// removed or the limit is raised. Client agents recognize the rejection by the message's prefix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "failed inserting {entry}: the {part} table would take {octets} octets of memory, at most {limit} \
      are allowed (limits.{part}_octets_max)"
 )]
 pub struct FullError {
-    /// What is new, as in `service "web"`.
+    /// The new entry, for example `service "web"`.
     entry: String,
     part: &'static str,
-    /// Octets of the part with this write and those under way.
+    /// Size of the table in bytes, including this write and those in flight.
     octets: u64,
-    /// The limit, in octets.
+    /// The limit, in bytes.
     limit: u64,
 }
 
-/// The limits of a server. Default: none.
+/// The memory limits of a server. Default: unlimited.
 #[derive(Debug)]
 pub struct Capacity {
-    /// Bounds nodes, services and checks.
+    /// Limits nodes, services and checks.
     pub catalog: Arc<Budget>,
-    /// Bounds keys with their values.
+    /// Limits keys and their values.
     pub kv: Arc<Budget>,
-    /// Bounds sessions.
+    /// Limits sessions.
     pub sessions: Arc<Budget>,
 }
 
-/// The limit of one part of the state, and how near the part is to it.
+/// The memory limit of one table, and its current usage.
 #[derive(Debug)]
 pub struct Budget {
-    /// Names the part in its key, its metrics and its errors.
+    /// The table's name in its setting, metrics and errors.
     part: &'static str,
     held: fn(&State) -> u64,
     octets_max: AtomicU64,
-    /// Octets of writes that are under way and bring something new.
+    /// Bytes that writes in flight will add.
     entering: AtomicU64,
     is_warned: AtomicBool,
 }
 
-/// The share of a write that is under way. Its octets count until this is dropped.
+/// The bytes reserved for a write in flight. Dropping the permit releases them.
 #[derive(Debug)]
 pub(super) struct CapacityPermit {
     budget: Arc<Budget>,
@@ -84,7 +86,7 @@ impl Default for Capacity {
 }
 
 impl Capacity {
-    /// Shows the limits.
+    /// Registers a gauge for each limit.
     pub fn show(&self, metrics: &Metrics) {
         for budget in [&self.catalog, &self.kv, &self.sessions].map(Arc::clone) {
             let part = budget.part;
@@ -97,12 +99,13 @@ impl Capacity {
         }
     }
 
-    /// Lets a write go to the log, to be counted until it has its outcome.
+    /// Admits a write to the log and reserves its bytes until it completes.
     ///
-    /// A change of status is never refused for its texts: a full catalog takes it with shorter ones.
+    /// A status change is never rejected because of its text: a full catalog accepts it with
+    /// truncated output.
     ///
     /// # Errors
-    /// [`FullError`]: it adds bytes for which there is no room.
+    /// [`FullError`] if the write would exceed a table's limit.
     pub(super) fn admit(
         &self,
         reader: &Reader,
@@ -145,7 +148,7 @@ impl Capacity {
             let bytes = registrations.iter().map(|it| it.octets()).sum();
             return self.catalog.admit(reader, bytes, &entry).map(Some);
         }
-        // An update takes the place of what is there, so only its growth counts.
+        // An update replaces the stored entry, so only its growth counts.
         let admit_growth = |registrations: &[&mut Registration]| {
             let growth = |it: &&mut Registration| {
                 host_of(catalog, it).map_or(0, |host| host.growth(it, MAINTENANCE_BYTES))
@@ -161,6 +164,7 @@ impl Capacity {
         if let Ok(permit) = admit_growth(registrations) {
             return Ok(permit);
         }
+        // The catalog is full, but status changes must still get through: shrink them and retry.
         for registration in registrations.iter_mut() {
             reduce_to_status(catalog, registration);
         }
@@ -183,7 +187,7 @@ impl Budget {
         self.octets_max.load(Ordering::Relaxed)
     }
 
-    /// Sets another limit in octets; 0 is none.
+    /// Sets the limit in bytes; 0 means unlimited.
     pub fn set_octets_max(&self, octets_max: u64) {
         self.octets_max.store(octets_max, Ordering::Relaxed);
     }
@@ -199,7 +203,8 @@ impl Budget {
             budget: Arc::clone(self),
             octets,
         };
-        // Read behind the others' octets: a write may then count twice, but not be missed.
+        // Read the stored size after the in-flight bytes: a write may then be counted twice, but is
+        // never missed.
         let (part, held, limit) = (self.part, (self.held)(&reader.state()), self.octets_max());
         if self.is_to_warn(held, limit) {
             tracing::warn!(
@@ -219,7 +224,8 @@ impl Budget {
         })
     }
 
-    /// Whether the part has just come to 80 % of the limit. Only below 70 % it may do so again.
+    /// Returns whether the table has just reached 80% of its limit. The warning is rearmed once
+    /// usage falls below 70%.
     fn is_to_warn(&self, held: u64, limit: u64) -> bool {
         let tenth = limit / 10;
         let is_warned = self.is_warned.load(Ordering::Relaxed);
@@ -227,12 +233,12 @@ impl Budget {
             self.is_warned.store(false, Ordering::Relaxed);
         }
         let is_near = limit > 0 && held >= tenth * 8;
-        // Of several writes at a time, one warns.
+        // Only one of several concurrent writes logs the warning.
         is_near && !is_warned && !self.is_warned.swap(true, Ordering::Relaxed)
     }
 }
 
-/// Finds the stored node of a registration, which may only have another name now.
+/// Finds the stored node of a registration by name or, if the node is being renamed, by ID.
 fn host_of<'a>(catalog: &'a Catalog, registration: &Registration) -> Option<&'a Arc<NodeEntry>> {
     let node = &registration.node;
     catalog
@@ -240,8 +246,9 @@ fn host_of<'a>(catalog: &'a Catalog, registration: &Registration) -> Option<&'a 
         .or_else(|| catalog.node_by_id(node.id?))
 }
 
-/// Replaces each check that changes its status by the stored one with that status, and with as much of
-/// the new output as the old one had. Cuts the reason of a new maintenance.
+/// Shrinks a registration to its status changes. A check whose status changes becomes the stored
+/// check with the new status, its output truncated to the stored length. The reason of a new
+/// maintenance check is truncated too.
 fn reduce_to_status(catalog: &Catalog, registration: &mut Registration) {
     let host = host_of(catalog, registration);
     for check in &mut registration.checks {
@@ -265,7 +272,8 @@ fn prefix(text: &str, max_bytes: usize) -> &str {
     &text[..end.unwrap_or(0)]
 }
 
-/// Names the first node, service or check that `state` does not have; `None` if all are updates.
+/// Describes the first node, service or check that is not in `state`. Returns `None` if all are
+/// updates.
 fn first_new(state: &Catalog, registration: &Registration) -> Option<String> {
     let Some(host) = host_of(state, registration) else {
         return Some(format!("node {:?}", registration.node.name.as_str()));
@@ -280,8 +288,8 @@ fn first_new(state: &Catalog, registration: &Registration) -> Option<String> {
     new.map(|check| format!("check {:?}", check.id.as_str()))
 }
 
-/// Whether the check is the one that puts its node or service into maintenance, which must be
-/// possible at any time.
+/// Returns whether the check puts its node or service into maintenance, which must always be
+/// possible.
 fn is_maintenance(check: &Check) -> bool {
     let id = check.id.as_str();
     match &check.service_id {

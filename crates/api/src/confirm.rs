@@ -1,7 +1,8 @@
-//! Asks every living server whether it has applied a change of a check, so that its DNS shows it.
+//! Confirms that every live server has applied a change to a check, so that its DNS reflects it.
 //!
-//! A commit only says that a majority has stored the change. The calls are stale long polls of
-//! `Health.NodeChecks`, which each server answers from its own state; Consul's servers do too.
+//! A commit only means that a majority has stored the change. Each server is therefore sent a stale
+//! blocking query for `Health.NodeChecks`, which it answers from its own state. Consul's servers do
+//! the same.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -23,11 +24,11 @@ use super::server::{ReadMeta, Server};
 use super::views::READ_GAP;
 use super::wire::{HealthCheck, NodeRequest, QueryMeta, QueryOptions, decode, encode, record};
 
-/// Pause before a server is asked again after a failure.
+/// Delay before retrying a server after a failure.
 const RETRY: Duration = Duration::from_millis(100);
 
 record! {
-    /// The answer of `Health.NodeChecks`.
+    /// The response of `Health.NodeChecks`.
     NodeChecksReply<'a> {
         "HealthChecks" checks: Option<Vec<HealthCheck<'a>>>,
         flatten { meta: QueryMeta<'a> }
@@ -42,10 +43,11 @@ enum Replica<'a> {
 }
 
 impl Api {
-    /// Waits until every living server has the check `id` on `node`, or lacks it unless `is_present`.
+    /// Waits until the check `id` on `node` is present on every live server, or absent if
+    /// `is_present` is false.
     ///
-    /// Gives the servers that have said so by `deadline`, and the others. The caller has changed the check,
-    /// and so needs no further right.
+    /// Returns the servers that confirmed by `deadline`, and those that did not. The caller has
+    /// just changed the check, so no further permission is required.
     pub async fn confirm_check(
         &self,
         context: &RequestContext,
@@ -66,7 +68,7 @@ impl Api {
             waits.push(confirm(replica));
         }
         let outcomes = join_all(waits).await;
-        // Client agents that have just read the service pause before they read it again.
+        // Allow for client agents that have just read the service and wait before reading it again.
         sleep_until(deadline.min(clock::now() + 2 * READ_GAP)).await;
         outcomes.into_iter().partition_map(|outcome| outcome)
     }
@@ -89,7 +91,7 @@ impl Replica<'_> {
         }
     }
 
-    /// Waits for as long as the presence of the check differs from `is_present`.
+    /// Waits until the check's presence on this server equals `is_present`.
     async fn until(self, caller: &RequestContext, node: &NodeName, id: &CheckId, is_present: bool) {
         let mut context = RequestContext {
             token: caller.token.clone(),
@@ -108,7 +110,7 @@ impl Replica<'_> {
         }
     }
 
-    /// Tells whether the check is there, with the index of the node's checks.
+    /// Returns whether the check exists, and the index of the node's checks.
     async fn look(
         self,
         context: &RequestContext,
@@ -143,8 +145,8 @@ impl Replica<'_> {
     }
 }
 
-/// Makes a filter for one check, so that many drains at once do not each fetch all checks of the node.
-/// It is empty, and takes all, for an id that a raw string cannot hold.
+/// Builds a filter for one check, so that concurrent drains do not each fetch all checks of the
+/// node. The filter is empty, and selects everything, if a raw string cannot hold the ID.
 fn filter_for(id: &CheckId) -> String {
     if id
         .as_str()

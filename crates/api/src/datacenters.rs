@@ -1,4 +1,4 @@
-//! Knows the other datacenters, and their servers, from the WAN pool.
+//! Tracks the remote datacenters and their servers, as seen in the WAN pool.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -17,10 +17,10 @@ use herald_types::{Consistency, Datacenter, Member, MemberStatus};
 use super::forward::{Remote, Servers};
 use super::{Config, MethodError, RemoteError};
 
-/// Datacenters count as equally far if their distances differ by this, and a fifth, at most.
+/// Datacenters count as equally distant if their distances differ by at most this much plus 20%.
 const SAME_DISTANCE: Duration = Duration::from_millis(5);
 
-/// A server's way to the other datacenters.
+/// Routes a server's calls to remote datacenters.
 #[derive(Debug)]
 pub(super) struct Wan {
     pool: Pool,
@@ -31,14 +31,15 @@ pub(super) struct Wan {
     routes: Mutex<Routes>,
 }
 
-/// The servers of each other datacenter, as one list of members has them.
+/// The servers of each remote datacenter, derived from one snapshot of the member list.
 #[derive(Debug, Default)]
 struct Routes {
     members: Arc<[Member]>,
     peers: BTreeMap<Datacenter, Peer>,
 }
 
-/// Another datacenter. One that is gone has no addresses, and stays while something uses it.
+/// A remote datacenter. Once it has left the pool it has no addresses, but is retained while in
+/// use.
 #[derive(Debug)]
 struct Peer {
     remote: Arc<Remote>,
@@ -53,7 +54,7 @@ struct Addresses {
 }
 
 impl Wan {
-    /// Follows the members of `pool`.
+    /// Starts a router that watches the members of `pool`.
     pub(super) fn start(
         pool: Pool,
         (config, calls): (Arc<Config>, PoolConfig),
@@ -71,7 +72,7 @@ impl Wan {
         });
         let followed = Arc::clone(&wan);
         tasks.spawn(async move {
-            // Calls that wait at a failed server go on elsewhere now.
+            // Refresh eagerly, so that calls waiting on a failed server move to another one.
             while changed.changed().await.is_ok() {
                 drop(followed.routes());
             }
@@ -79,7 +80,7 @@ impl Wan {
         wan
     }
 
-    /// Gives the servers of another datacenter.
+    /// Returns the client for a remote datacenter's servers.
     pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Remote>, MethodError> {
         let remote = self
             .routes()
@@ -95,7 +96,7 @@ impl Wan {
         };
         match remote {
             Some(remote) if remote.known() > 0 => Ok(remote),
-            // A snapshot from before an upgrade names servers, but not their ports.
+            // A gossip snapshot from before an upgrade lists servers without their ports.
             _ if self.pool.members().iter().any(is_of_it) => {
                 let text = "Remote DC has no server currently reachable";
                 Err(RemoteError::Unavailable(text.to_owned()).into())
@@ -104,22 +105,26 @@ impl Wan {
         }
     }
 
-    /// Whether gossip calls all servers of a datacenter failed, or none of them has just answered.
+    /// Returns whether gossip reports all servers of a datacenter as failed, or a call has just
+    /// failed on all of them.
     pub(super) fn is_unreachable(&self, datacenter: &Datacenter, consistency: Consistency) -> bool {
         self.routes().peers.get(datacenter).is_none_or(|peer| {
             peer.addresses.alive.is_empty() || peer.remote.servers.has_just_failed(consistency)
         })
     }
 
-    /// Whether calls to other datacenters use TLS, and verify the servers.
+    /// Returns whether calls to other datacenters use TLS and verify the server.
     pub(super) fn is_verified(&self) -> bool {
         self.calls.tls.is_some()
     }
 
-    /// Gives the routes, brought in line with the pool: a datacenter that is listed can be asked.
+    /// Returns the routes after syncing them with the pool, so that every listed datacenter can be
+    /// called.
     fn routes(&self) -> MutexGuard<'_, Routes> {
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
         let members = self.pool.members();
+        // The pool publishes a new list on every change, so the same pointer means the same
+        // members.
         if Arc::ptr_eq(&routes.members, &members) {
             return routes;
         }
@@ -156,7 +161,7 @@ fn is_listed(member: &Member) -> bool {
     !matches!(member.status, MemberStatus::None | MemberStatus::Left)
 }
 
-/// Finds the addresses at which the servers of each datacenter take calls.
+/// Groups the servers' RPC addresses by datacenter.
 fn addresses(members: &[Member]) -> BTreeMap<Datacenter, Addresses> {
     let servers = members
         .iter()
@@ -174,14 +179,14 @@ fn addresses(members: &[Member]) -> BTreeMap<Datacenter, Addresses> {
             .iter()
             .any(|it| is_alive(it) && it.address == server.address)
         {
-            // No living server has taken its address over.
+            // No live server has taken over this address.
             of_datacenter.failed.push(server.address);
         }
     }
     found
 }
 
-/// Lists the local datacenter, and the others by their distance.
+/// Lists the local datacenter first, then the others by distance.
 pub(super) fn in_order(
     local: Datacenter,
     members: &[Member],
@@ -189,7 +194,7 @@ pub(super) fn in_order(
 ) -> Vec<Datacenter> {
     let mut found: BTreeMap<Datacenter, Vec<Duration>> = BTreeMap::new();
     for member in members.iter().filter(|it| is_listed(it)) {
-        // What a foreign agent says of itself may be no name at all.
+        // A remote agent's `dc` tag may not be a valid name.
         let Some(Ok(datacenter)) = member.tags.get("dc").map(|name| name.parse()) else {
             continue;
         };
@@ -202,7 +207,8 @@ pub(super) fn in_order(
         .map(|(datacenter, distances)| (median(distances), datacenter))
         .collect();
     others.sort_unstable();
-    // Measured distances wander, and must not swap neighbours at each call.
+    // Measured distances fluctuate. Treat similar ones as equal, so that the order is stable
+    // between calls.
     let mut nearest: Option<Duration> = None;
     for (distance, _) in &mut others {
         let reaches = |it: &Duration| *distance <= it.saturating_add(*it / 5 + SAME_DISTANCE);
@@ -213,7 +219,7 @@ pub(super) fn in_order(
     std::iter::once(local).chain(others).collect()
 }
 
-/// The one in the middle, the greater of two.
+/// Returns the median, or the upper of the two middle values.
 fn median(mut distances: Vec<Duration>) -> Duration {
     distances.sort_unstable();
     let middle = distances.get(distances.len() / 2);

@@ -1,4 +1,4 @@
-//! Reads and writes entries of the catalog for the agent's own parts, such as anti-entropy.
+//! Reads and writes catalog entries on behalf of the agent's own components, such as anti-entropy.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,16 +15,16 @@ use super::error::MethodError;
 use super::forward::Excerpt;
 use super::methods::register::{Deregister, Register, rights_to_deregister, rights_to_register};
 
-/// Calls that are under way at a time.
+/// Maximum number of calls in flight.
 const UNDER_WAY_MAX: usize = 16;
 
-/// What an operation changes: a node, and one of its entries. `None` stands for the node itself,
-/// and with it for all on it.
+/// The target of an operation: a node and one of its entries. `None` means the node and everything
+/// on it.
 type EntryKey = (NodeName, Option<String>);
 
 impl Api {
-    /// Gives a state that has at least `excerpt`, without a long poll. Nothing is redacted, so the
-    /// caller needs the right to read all services.
+    /// Returns a state that contains at least the requested part of the catalog, without blocking.
+    /// Nothing is redacted, so the caller needs permission to read all services.
     ///
     /// # Errors
     /// [`MethodError`].
@@ -51,17 +51,17 @@ impl Api {
         })
     }
 
-    /// Gives this server's state as it is, also without a leader, to an operator.
+    /// Returns this server's current state to an operator, even if there is no leader.
     ///
     /// # Errors
-    /// The caller is no operator, or this is a client agent.
+    /// Fails if the caller is not an operator, or if this is a client agent.
     pub fn replica(&self, context: &RequestContext) -> Result<Arc<State>, MethodError> {
         self.authorize(context, &[Resource::OPERATOR.read("")])?;
         Ok(self.server()?.reader.state())
     }
 
-    /// Applies `operations`: atomically on a server. A client agent makes a call for each, in their order
-    /// where they change the same entry, and returns the index 0.
+    /// Applies `operations`, atomically on a server. A client agent makes one call per operation,
+    /// preserves the order of those that change the same entry, and returns index 0.
     ///
     /// # Errors
     /// [`MethodError`]; on a client agent some of the operations may have been applied.
@@ -102,7 +102,8 @@ impl Api {
                 self.write(context, Register::from(*registration)).await
             }
             Operation::Deregister(what) => self.write(context, Deregister::by(machine, what)).await,
-            // The machine's id travels with each of the other calls, and only servers doubt.
+            // The node ID travels with each of the other calls, and only servers mark nodes
+            // unreachable.
             Operation::Own(..) | Operation::Doubt(..) => Ok(()),
         }
     }
@@ -118,7 +119,7 @@ fn rights<'a>(operations: &'a [Operation], state: &'a State) -> Vec<Right<'a>> {
     rights.collect()
 }
 
-/// How many of the first operations change different entries; at least one, at most
+/// Returns how many leading operations change distinct entries: at least one, at most
 /// [`UNDER_WAY_MAX`].
 fn independent(operations: &[Operation]) -> usize {
     let mut seen: HashSet<EntryKey> = HashSet::new();
@@ -141,7 +142,7 @@ fn independent(operations: &[Operation]) -> usize {
     operations.len()
 }
 
-/// What an operation changes. Ids are told apart without regard to case, as the catalog does.
+/// Returns the entries that an operation changes. IDs are case-insensitive, as in the catalog.
 fn touched(operation: &Operation) -> Vec<EntryKey> {
     let service = |id: &str| Some(format!("service {}", id.to_ascii_lowercase()));
     let check = |id: &str| Some(format!("check {}", id.to_ascii_lowercase()));
@@ -163,7 +164,7 @@ fn touched(operation: &Operation) -> Vec<EntryKey> {
             }
             touched
         }
-        // Whose check it is, is not known here.
+        // The check's service is unknown here, so treat the whole node as changed.
         Operation::Deregister(Deregistration::Node(node) | Deregistration::Check(node, _)) => {
             vec![(node.clone(), None)]
         }

@@ -1,4 +1,4 @@
-//! Errors of methods, and the one place that reads the error texts of servers.
+//! Method errors, and the only place that parses the error messages of servers.
 
 use std::fmt::Display;
 
@@ -11,13 +11,14 @@ use super::capacity::FullError;
 use super::turns::TurnError;
 use super::wire::DecodeError;
 
-/// Prefix that each hop puts before the error of the next one.
+/// Prefix that each forwarding hop adds to the error of the next.
 pub(super) const HOP: &str = "rpc error making call: ";
 
-/// Beginning of the error of a server that could not reach the one to which it passes a call on.
+/// Prefix of the error from a server that could not reach the next hop.
 pub(super) const UNREACHED: &str = "rpc error getting client: ";
 
-/// Failure of a method. Nothing changed, unless a variant says so. Clients know the texts from Consul.
+/// The failure of a method. No state changed unless a variant says otherwise. The messages match
+/// Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MethodError {
     /// The datacenter is unknown.
@@ -29,37 +30,37 @@ pub enum MethodError {
     /// The caller's token does not allow the call.
     #[error(transparent)]
     Denied(#[from] Denial),
-    /// The request is wrong, and fails again.
+    /// The request is invalid; a retry fails again.
     #[error("{0}")]
     Invalid(String),
-    /// The request is wrong, and clients know that by this text with Consul's status 500.
+    /// The request is invalid, but clients expect this exact message with Consul's status 500.
     #[error("{0}")]
     Matched(String),
-    /// The request is larger than a limit allows, and fails again.
+    /// The request exceeds a size limit; a retry fails again.
     #[error("{0}")]
     TooLarge(String),
-    /// The caller has as many entries as a limit allows; a retry succeeds once some have gone.
+    /// The caller has reached a limit on entries; a retry succeeds once some are removed.
     #[error("{0}")]
     TooMany(String),
-    /// The server cannot be as fresh as the read demands; a retry may succeed.
+    /// The server cannot provide the requested consistency; a retry may succeed.
     #[error(transparent)]
     Fresh(#[from] FreshError),
-    /// A large answer got no turn; a retry may succeed.
+    /// The encode limiter had no capacity for a large response; a retry may succeed.
     #[error(transparent)]
     Turn(#[from] TurnError),
-    /// A table refused the write.
+    /// A table rejected the write.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// A table has no room for a new entry.
+    /// A table has no capacity for a new entry.
     #[error(transparent)]
     Full(#[from] FullError),
-    /// Not all servers know this kind of write.
+    /// Some servers do not support this kind of operation.
     #[error(transparent)]
     UnknownKind(#[from] UnknownKind),
     /// The write was not committed in time; the cause says whether the state may have changed.
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    /// The name or id leads to no prepared query.
+    /// The name or ID does not resolve to a prepared query.
     #[error(transparent)]
     Query(#[from] QueryMiss),
     /// A forwarded call failed; the cause says whether the state may have changed.
@@ -67,50 +68,47 @@ pub enum MethodError {
     Remote(#[from] RemoteError),
 }
 
-/// The reason why a name or id leads to no prepared query. Agents of Consul match the texts.
+/// Why a name or ID does not resolve to a prepared query. Consul agents match on the messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueryMiss {
-    /// No query has it.
+    /// No query has this name or ID.
     #[error("Query not found")]
     NotFound,
-    /// It is the id of a template, which needs a name to fill in.
+    /// The ID belongs to a template, which can only be rendered from a name.
     #[error("prepared query templates can only be resolved up by name, not by ID")]
     TemplateById,
 }
 
-/// A server did not give what it was asked for. The texts are those that clients of the
-/// reference know.
+/// The failure of a call to a server. The messages are those that Consul's clients expect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RemoteError {
-    /// Access control does not allow it. Nothing changed; the same is refused until the rules
-    /// change.
+    /// Access was denied. No state changed; a retry fails until the rules change.
     #[error("{0}")]
     Denied(String),
-    /// What was asked for is wrong. Nothing changed; the same is refused again.
+    /// The request is invalid. No state changed; a retry fails again.
     #[error("{0}")]
     Refused(String),
-    /// A table has no room for a new entry. Nothing changed.
+    /// A table has no capacity for a new entry. No state changed.
     #[error("{0}")]
     Full(String),
-    /// The node belongs to another agent that is alive. Nothing changed.
+    /// The node name belongs to another live agent. No state changed.
     #[error("{0}")]
     NameTaken(String),
-    /// No leader was there to carry it out, or no server could be reached. Nothing changed; a retry
-    /// may succeed.
+    /// There was no leader, or no server was reachable. No state changed; a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// Anything else. A write may have been carried out.
+    /// Any other failure. A write may have been applied.
     #[error("{0}")]
     Failed(String),
 }
 
 impl MethodError {
-    /// Refuses a request for this reason.
+    /// Creates an error that rejects the request for `reason`.
     pub(super) fn invalid(reason: impl Display) -> Self {
         Self::Invalid(reason.to_string())
     }
 
-    /// Classifies the error text of a server.
+    /// Classifies an error message received from a server.
     pub(super) fn from_server(text: &str) -> Self {
         let inner = innermost(text);
         if inner == Self::NoPathToDatacenter.to_string() {
@@ -121,7 +119,7 @@ impl MethodError {
             return miss.into();
         }
         let has = |words| inner.contains(words);
-        // Refusals come first: they quote names, which may hold any words.
+        // Check for rejections first: they quote names, which may contain any words.
         let kind = match is_refusal(inner) {
             true if has("_octets_max)") => RemoteError::Full,
             true if has("is reserved by node") => RemoteError::NameTaken,
@@ -133,7 +131,8 @@ impl MethodError {
         kind(format!("{HOP}{text}")).into()
     }
 
-    /// Whether this write would be refused again at once, while other writes may succeed.
+    /// Returns whether this particular write was rejected, so that an immediate retry would fail
+    /// while other writes may succeed.
     pub fn is_refusal(&self) -> bool {
         matches!(
             self,
@@ -143,22 +142,22 @@ impl MethodError {
             || self.is_denied()
     }
 
-    /// Whether the caller's token does not allow the call.
+    /// Returns whether the caller's token does not allow the call.
     pub fn is_denied(&self) -> bool {
         matches!(self, Self::Denied(_) | Self::Remote(RemoteError::Denied(_)))
     }
 
-    /// Whether the server that was called has no such method.
+    /// Returns whether the called server does not implement the method.
     pub(super) fn is_unknown_method(&self) -> bool {
         matches!(self, Self::Remote(RemoteError::Failed(text)) if innermost(text).starts_with("rpc: can't find "))
     }
 
-    /// Whether a table has no room for a new entry.
+    /// Returns whether a table has no capacity for a new entry.
     pub fn is_full(&self) -> bool {
         matches!(self, Self::Full(_) | Self::Remote(RemoteError::Full(_)))
     }
 
-    /// Whether the node belongs to another agent that is alive.
+    /// Returns whether the node name belongs to another live agent.
     pub fn is_name_taken(&self) -> bool {
         matches!(
             self,
@@ -168,7 +167,7 @@ impl MethodError {
     }
 }
 
-/// A server's answer cannot be decoded.
+/// Reports a server response that cannot be decoded.
 impl From<DecodeError> for MethodError {
     fn from(error: DecodeError) -> Self {
         RemoteError::Failed(format!("{HOP}{error}")).into()
@@ -181,7 +180,7 @@ impl From<MethodError> for Fault {
     }
 }
 
-/// The innermost text, without what the hops have put before it.
+/// Strips the prefixes that forwarding hops have added to a message.
 fn innermost(mut text: &str) -> &str {
     while let Some(rest) = text.strip_prefix(HOP) {
         text = rest;
@@ -189,13 +188,14 @@ fn innermost(mut text: &str) -> &str {
     text
 }
 
-/// Whether a server says that it could not pass a call on, as one of Consul does whose leader is dead.
+/// Returns whether the message says that a server could not forward the call, as a Consul server
+/// does when its leader is dead.
 pub(super) fn is_lost_hop(text: &str) -> bool {
     let inner = innermost(text);
     inner.starts_with(UNREACHED) || (inner != text && inner == "EOF")
 }
 
-/// Whether a server says that what it was asked for is wrong.
+/// Returns whether the message says that the request is invalid.
 fn is_refusal(text: &str) -> bool {
     const BEGINNINGS: [&str; 8] = [
         "failed inserting ",

@@ -1,22 +1,23 @@
-//! How agents are told what a user sends to all of them (`event`).
+//! Broadcasts user events to the agents of the LAN pool.
 
 use herald_gossip::membership::EVENT_PREFIX;
 use herald_gossip::pool::{Pool, PoolError};
 
 use super::several;
 
-/// An event was not sent. The texts are those of Consul.
+/// An event was not sent. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum EventError {
-    /// It has no name.
+    /// The event has no name.
     #[error("Missing name")]
     Name,
-    /// The pool does not take it; it is too long, or the agent stops.
+    /// The pool rejected the event: it is too large, or the agent is stopping.
     #[error("{}", unsent(&.0.to_string()))]
     Pool(#[source] PoolError),
 }
 
-/// Tells all agents of the pool, this one too, an event as another agent has encoded it.
+/// Broadcasts an event, already encoded by another agent, to all agents of the pool including this
+/// one.
 ///
 /// # Errors
 /// [`EventError`].
@@ -29,7 +30,7 @@ pub(super) async fn fire(lan: &Pool, name: &str, payload: &[u8]) -> Result<(), E
     fired.map(drop).map_err(EventError::Pool)
 }
 
-/// An event was not sent, as clients of Consul know it.
+/// Formats the error for an event that was not sent, as Consul does.
 pub fn unsent(reason: &str) -> String {
     several(&[format!(
         "error broadcasting event to segment \"\": {reason}"

@@ -1,5 +1,4 @@
-//! The keys that encrypt gossip: how the members of both pools are asked, and what their answers
-//! come to.
+//! Gossip keyring operations: queries the members of both pools and aggregates their responses.
 
 use std::collections::BTreeMap;
 
@@ -17,30 +16,31 @@ use super::wire::{
 };
 use super::{Api, MethodError};
 
-/// The reason why another datacenter is not asked.
+/// Why a remote datacenter is skipped when TLS is not verified.
 const UNVERIFIED: &str = "not asked, since keys travel only over TLS with verified certificates \
     (verify_outgoing and verify_incoming): repeat the command on a server there";
 
-/// Most members that repeat each answer.
+/// Maximum number of members that relay each response.
 pub const RELAY_FACTOR_MAX: u8 = 5;
 
-/// More members than [`RELAY_FACTOR_MAX`] were to repeat each answer. None was asked. The text is
-/// that of Consul.
+/// The relay factor exceeds [`RELAY_FACTOR_MAX`]. No member was queried. The message matches
+/// Consul's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Relay factor must be in range: [0, {RELAY_FACTOR_MAX}]")]
 pub struct RelayFactorError;
 
-/// How members are asked.
+/// Options of a keyring query.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyQueryOptions {
-    /// Members that repeat each answer: 0 to [`RELAY_FACTOR_MAX`].
+    /// Number of members that relay each response: 0 to [`RELAY_FACTOR_MAX`].
     relay_factor: u8,
-    /// Whether only the LAN pool is asked.
+    /// Whether to query only the LAN pool.
     lan_only: bool,
 }
 
 impl KeyQueryOptions {
-    /// Asks so that `relay_factor` members repeat each answer; only the LAN pool if `lan_only`.
+    /// Creates options in which `relay_factor` members relay each response. With `lan_only`, only
+    /// the LAN pool is queried.
     ///
     /// # Errors
     /// [`RelayFactorError`].
@@ -55,29 +55,29 @@ impl KeyQueryOptions {
     }
 }
 
-/// What the members of one pool answered.
+/// The aggregated responses of one pool's members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolKeys {
-    /// Whether it is the pool of all datacenters.
+    /// Whether this is the WAN pool.
     pub wan: bool,
-    /// The datacenter of the server that asked the members.
+    /// The datacenter of the server that queried the members.
     pub datacenter: Datacenter,
-    /// What members say besides, by name.
+    /// Messages from members, by member name.
     pub messages: BTreeMap<String, String>,
-    /// Members that have each key, in base64.
+    /// Number of members that have each key. Keys are in base64.
     pub keys: BTreeMap<String, usize>,
-    /// Members that encrypt with each key; those that name none, which is all of them unless they
-    /// were asked for a list, are counted under the empty text.
+    /// Number of members that use each key as their primary. Members that report none are counted
+    /// under the empty string; only a list operation reports primary keys.
     pub primary_keys: BTreeMap<String, usize>,
-    /// Members that were asked.
+    /// Number of members queried.
     pub members: usize,
-    /// Why it did not succeed everywhere.
+    /// Set if the operation did not succeed on every member.
     pub error: Option<String>,
 }
 
 impl Api {
-    /// Has the members of both pools do something with their keys, and gives their answers: those
-    /// of the WAN pool first, if it was asked, and those of the other datacenters last.
+    /// Runs a keyring operation on the members of both pools. Returns the WAN pool's result first,
+    /// if it was queried, then the LAN pool's, then those of remote datacenters.
     pub async fn ask_keys(
         &self,
         context: &RequestContext,
@@ -95,6 +95,7 @@ impl Api {
         };
         let server = self.server().ok().filter(|_| !asking.lan_only);
         let others = server.iter().flat_map(|server| {
+            // The first datacenter is the local one, whose pool is queried directly.
             let others = server.datacenters().into_iter().skip(1);
             others.map(|it| server.ask_keys_of(it, context, request(operation, asking)))
         });
@@ -110,7 +111,7 @@ impl Api {
 }
 
 impl Server {
-    /// Has a server of another datacenter ask its LAN pool.
+    /// Runs the operation on a remote datacenter's LAN pool, through one of its servers.
     async fn ask_keys_of(
         &self,
         datacenter: Datacenter,
@@ -158,7 +159,7 @@ fn request(operation: &KeyOperation, asking: KeyQueryOptions) -> Vec<u8> {
 }
 
 impl PoolKeys {
-    /// Names the pool for people.
+    /// Returns the pool's name for display.
     pub fn pool(&self) -> String {
         if self.wan {
             return "WAN".to_owned();
@@ -166,7 +167,7 @@ impl PoolKeys {
         format!("{} (LAN)", self.datacenter)
     }
 
-    /// Gives it the form of the agent RPC.
+    /// Converts the result to its agent RPC form.
     pub(super) fn response(&self) -> KeyringResponse<'_> {
         fn counts(counts: &BTreeMap<String, usize>) -> Map<'_, u64> {
             Map(counts
@@ -189,7 +190,7 @@ impl PoolKeys {
         }
     }
 
-    /// Takes what a server of another datacenter has answered.
+    /// Fills in the result from a remote server's response.
     fn take(&mut self, response: KeyringResponse<'_>) {
         let number = |count: u64| count.try_into().unwrap_or(usize::MAX);
         let counts = |map: Option<Map<'_, u64>>| {
@@ -251,7 +252,7 @@ impl PoolKeys {
     }
 }
 
-/// What did not succeed, a line for each pool and each member that says why.
+/// Returns one line for each pool that failed, followed by one for each message from its members.
 pub fn mistakes(answers: &[PoolKeys]) -> Vec<String> {
     let mut lines = Vec::new();
     for answer in answers {

@@ -1,15 +1,18 @@
-//! The API of the replicated state: every method once, for HTTP, agents and other servers.
+//! The API of the replicated state. Each method is defined once and serves HTTP clients, agents and
+//! other servers.
 //!
-//! - `methods` lists the methods, with a file for each group; `method` has their three traits.
-//! - `call` is the one way in: datacenter, rights, freshness, wait, read, redact.
-//! - `server` carries a call out on a server; `forward` sends it there from a client agent, or to one of
-//!   the other `datacenters`.
+//! - `methods` lists the methods, one module per group; `method` defines their three traits.
+//! - `call` is the single entry point: route by datacenter, authorize, ensure consistency, block,
+//!   read, redact.
+//! - `server` executes a call on a server; `forward` sends it to a server from a client agent, or
+//!   to one of the remote `datacenters`.
 //! - `wire` defines requests and rows for msgpack and JSON; `rpc` serves the agent RPC.
-//! - `confirm` asks every server whether it has applied a change.
-//! - `views` keeps what DNS is asked for on a client agent, or of another datacenter; `cache` answers
-//!   `?cached` from there.
+//! - `confirm` checks that every server has applied a change.
+//! - `views` caches the names that DNS looks up on a client agent or in a remote datacenter;
+//!   `cache` serves `?cached` reads from them.
 //!
-//! **Invariant**: no method gives rows or changes the state before the [`Authorizer`] was asked.
+//! **Invariant**: no method returns rows or changes state before the [`Authorizer`] has been
+//! consulted.
 
 mod answer;
 mod authorize;

@@ -1,4 +1,5 @@
-//! The three kinds of method: reads and writes of the replicated state, and lookups at a server.
+//! The three kinds of method: reads and writes of the replicated state, and lookups that any server
+//! can answer.
 
 use serde::Serialize;
 
@@ -11,39 +12,43 @@ use super::error::MethodError;
 use super::server::Server;
 use super::wire::{Decode, Encode};
 
-/// A read of the replicated state, which may be a long poll. The type is the validated request.
+/// A read of the replicated state, possibly a blocking query. The implementing type is the
+/// validated request.
 ///
-/// Rows borrow from the state and are encoded one by one, so a long answer is in memory only once.
+/// Rows borrow from the state and are encoded one at a time, so a large response is in memory only
+/// once.
 pub trait Read: Sized + Send + Sync + 'static {
-    /// Name on the agent RPC: `Catalog.ListNodes`.
+    /// The agent RPC method name, such as `Catalog.ListNodes`.
     const METHOD: &'static str;
-    /// Key of the rows in an answer of the agent RPC: `Nodes`.
+    /// The key of the rows in an agent RPC response, such as `Nodes`.
     const FIELD: &'static str;
-    /// Whether the answer is a list; else it is one row, or nil.
+    /// Whether the response is a list, rather than a single row or nil.
     const LIST: bool = true;
 
-    /// The request on the wire. A client agent forwards it as it came.
+    /// The request on the wire. A client agent forwards it unchanged.
     type Request<'a>: Decode<'a> + Encode;
-    /// One row of the answer.
+    /// One row of the response.
     type Row<'a>: Row + Decode<'a> + 'a;
 
     /// Validates a request.
     fn new(request: &Self::Request<'_>) -> Result<Self, MethodError>;
 
-    /// Lists the rights without which there is no answer at all; see also [`Row::redact`].
+    /// Returns the permissions needed to get any response at all. See also [`Row::redact`].
     fn rights(&self) -> Vec<Right<'_>> {
         Vec::new()
     }
 
-    /// Lists what the read can see: that gives the answer its index, and ends a long poll.
+    /// Returns the scopes that the read depends on. They determine the response's index and wake a
+    /// blocking query.
     fn scopes(&self, state: &State) -> Vec<impl Into<Scope>>;
 
-    /// Refuses on a server a read that the state does not allow, such as that of a missing row.
+    /// Checks the read against a server's state, for example to reject a read of a missing row.
     fn admit(&mut self, _: &State, _: &dyn Grants) -> Result<(), MethodError> {
         Ok(())
     }
 
-    /// Estimates the work in rows. Large answers are encoded in turns, on threads of their own.
+    /// Estimates the encoding work, in rows. Large responses are encoded on blocking threads, a few
+    /// at a time.
     fn size(&self, _: &State) -> usize {
         usize::MAX
     }
@@ -55,46 +60,49 @@ pub trait Read: Sized + Send + Sync + 'static {
         datacenter: &'a Datacenter,
     ) -> impl Iterator<Item = Self::Row<'a>>;
 
-    /// Whether a client agent keeps a row of a server, which may not know all fields of the request.
+    /// Returns whether a client agent should retain a row from a server, which may have ignored
+    /// parts of the request.
     fn keeps(&self, _: &Self::Row<'_>) -> bool {
         true
     }
 
-    /// Whether a client agent of Consul servers must fetch their whole catalog to select the rows.
+    /// Returns whether Consul's servers cannot select these rows, so that a client agent must fetch
+    /// their whole catalog.
     fn consul_cannot_select(&self) -> bool {
         false
     }
 }
 
-/// One row of the answer to a [`Read`].
+/// One row of the response to a [`Read`].
 pub trait Row: Encode + Serialize {
-    /// Removes the parts that the caller may not read; returns whether the row is shown at all.
+    /// Removes the parts that the caller may not read. Returns whether the row is visible at all.
     fn redact(&mut self, grants: &dyn Grants) -> bool;
 
-    /// Replaces its addresses by those for other datacenters (`translate_wan_addrs`).
+    /// Replaces the row's addresses with its WAN addresses (`translate_wan_addrs`).
     fn translate(&mut self) {}
 }
 
-/// A change of the replicated state. The type is the validated request.
+/// A write to the replicated state. The implementing type is the validated request.
 pub trait Write: Sized + Send + Sync + 'static {
-    /// Name on the agent RPC: `Catalog.Register`.
+    /// The agent RPC method name, such as `Catalog.Register`.
     const METHOD: &'static str;
 
     /// The request on the wire.
     type Request<'a>: Decode<'a>;
-    /// The result, such as whether a check-and-set won.
+    /// The result, such as whether a check-and-set succeeded.
     type Reply: for<'a> Decode<'a> + Encode + Send;
 
-    /// Validates a request of the agent RPC.
+    /// Validates an agent RPC request.
     fn new(request: Self::Request<'_>) -> Result<Self, MethodError>;
 
     /// Encodes the request that a client agent forwards.
     fn request(&self) -> Vec<u8>;
 
-    /// Lists the rights without which nothing changes.
+    /// Returns the permissions needed to perform the write.
     fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>>;
 
-    /// Makes the change, mostly by [`Server::commit`]. Random ids and time stamps are made here.
+    /// Performs the write, usually with [`Server::commit`]. Random IDs and timestamps are generated
+    /// here.
     fn run(
         self,
         server: &Server,
@@ -102,21 +110,22 @@ pub trait Write: Sized + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Reply, MethodError>> + Send;
 }
 
-/// A question without arguments that any server answers by itself, also without a leader.
+/// A method without arguments that any server answers by itself, even without a leader.
 pub trait Lookup: 'static {
-    /// Name on the agent RPC: `Status.Leader`.
+    /// The agent RPC method name, such as `Status.Leader`.
     const METHOD: &'static str;
-    /// Whether a server of the datacenter that the request names answers; else the one that is asked.
+    /// Whether the call is routed to the datacenter named in the request. If not, it is always
+    /// answered locally.
     const HAS_DATACENTER: bool = true;
 
-    /// The answer.
+    /// The response.
     type Reply: for<'a> Decode<'a> + Encode + Serialize + Send;
 
-    /// Gives the right that the caller needs besides a valid token.
+    /// Returns the permission that the caller needs in addition to a valid token.
     fn rights() -> Option<Right<'static>> {
         None
     }
 
-    /// Answers from what the server knows.
+    /// Builds the response from the server's own knowledge.
     fn answer(server: &Server) -> Self::Reply;
 }

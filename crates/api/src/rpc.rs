@@ -1,4 +1,5 @@
-//! Serves methods on the agent RPC: decodes a call, takes it the one way in, and encodes the answer.
+//! Serves methods over the agent RPC: decodes a call, passes it to the API, and encodes the
+//! response.
 
 use std::sync::Arc;
 
@@ -15,13 +16,13 @@ use super::server::ReadMeta;
 use super::turns::{ROW_OCTETS, Turns};
 use super::wire::{self, Decode, Encode, Fields as _, Header, QueryMeta, encode};
 
-/// A method in the list: its name, and the function that serves it.
+/// An entry of the method table: the method's name and its handler.
 pub(super) type Method = (
     &'static str,
     for<'a> fn(&'a Methods, Call<'a>) -> BoxFuture<'a, CallResult>,
 );
 
-/// The methods of one server, as a service of the agent RPC.
+/// The agent RPC service of one server.
 #[derive(Clone, Debug)]
 pub struct Methods {
     pub(super) api: Api,
@@ -30,7 +31,7 @@ pub struct Methods {
 }
 
 impl Methods {
-    /// Serves `api`, and the events and keys of these pools.
+    /// Creates a service for `api`. Event and keyring methods use the pools in `membership`.
     pub fn new(api: Api, membership: Membership) -> Self {
         Self {
             api,
@@ -39,8 +40,8 @@ impl Methods {
         }
     }
 
-    /// Reads the context of a call, which must name its datacenter. That error comes before
-    /// those of validation, since agents take it for a name that does not exist.
+    /// Decodes the context of a call, which must name a known datacenter. That error takes
+    /// precedence over validation errors, which agents treat as a name that does not exist.
     pub(super) fn context(&self, call: Call<'_>) -> Result<RequestContext, Fault> {
         let context = self.context_of(decode(call)?, call)?;
         if context.datacenter.is_none() {
@@ -50,7 +51,8 @@ impl Methods {
         Ok(context)
     }
 
-    /// Refuses to pass on a call that has come from another datacenter: it might go round for ever.
+    /// Builds the context from a header. Refuses to forward a call that came from another
+    /// datacenter, since it could loop forever.
     fn context_of(&self, header: Header<'_>, call: Call<'_>) -> Result<RequestContext, Fault> {
         let has_crossed = header.shared.has_crossed;
         let context = header.into_context(call.peer);
@@ -64,7 +66,7 @@ impl Methods {
     }
 }
 
-/// Lists a read.
+/// Returns the table entry for a read.
 pub(super) const fn read<M: Read>() -> Method {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
@@ -83,7 +85,7 @@ pub(super) const fn read<M: Read>() -> Method {
     })
 }
 
-/// Lists a write.
+/// Returns the table entry for a write.
 pub(super) const fn write<M: Write>() -> Method {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
@@ -96,7 +98,7 @@ pub(super) const fn write<M: Write>() -> Method {
     })
 }
 
-/// Lists a lookup.
+/// Returns the table entry for a lookup.
 pub(super) const fn lookup<M: Lookup>() -> Method {
     (M::METHOD, |methods, call| {
         Box::pin(async move {
@@ -106,7 +108,7 @@ pub(super) const fn lookup<M: Lookup>() -> Method {
     })
 }
 
-/// Gives the token of a call whose request need not have a header.
+/// Returns the token of a call whose request may have no header.
 pub(super) fn token(call: Call<'_>) -> Option<Arc<str>> {
     decode::<Header<'_>>(call)
         .ok()?
@@ -114,15 +116,16 @@ pub(super) fn token(call: Call<'_>) -> Option<Arc<str>> {
         .token
 }
 
-/// Decodes the request of a call. After a failure its stream ends.
+/// Decodes the request of a call. A failure closes the call's stream.
 pub(super) fn decode<'a, T: Decode<'a>>(call: Call<'a>) -> Result<T, Fault> {
     wire::decode(call.body).map_err(|error| Fault::Call(error.to_string()))
 }
 
-/// Writes one map with sorted keys: the fields of `meta`, and the rows among them.
+/// Encodes a response as one map with sorted keys: the fields of `meta`, with the rows at their
+/// sorted position.
 fn encode_answer<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
     let (meta, mut fields) = (QueryMeta::from(meta), Vec::new());
-    // Room for a few rows saves a small answer nine reallocations.
+    // Preallocating a few rows saves a small response nine reallocations.
     let mut out = Vec::with_capacity(4 * ROW_OCTETS);
     meta.give(&mut fields);
     let (before, after) = fields.split_at(fields.partition_point(|(key, _)| *key < M::FIELD));
@@ -136,7 +139,7 @@ fn encode_answer<M: Read>(meta: ReadMeta, rows: RowIter<'_, M>) -> Vec<u8> {
         row.write(&mut Writer::old(&mut out));
         count += 1;
     }
-    // The length of a list stands before it, but is known only now. Go writes no rows as nil.
+    // A list's length precedes it but is only known now. Go encodes an empty result as nil.
     let mut head = Vec::new();
     if count == 0 {
         Writer::old(&mut head).nil();

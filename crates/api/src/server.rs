@@ -1,4 +1,4 @@
-//! Carries out calls on a server: waits for freshness and for changes, and commits commands.
+//! Executes calls on a server: ensures read consistency, waits for changes and commits commands.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -23,53 +23,53 @@ use super::error::{MethodError, RemoteError};
 use super::forward::Remote;
 use super::wire::QueryMeta;
 
-/// What is said of the last contact where there was none: the longest time that agents can read.
+/// The last contact reported if there has been none: the longest duration that agents can decode.
 const NEVER: Duration = Duration::from_nanos(i64::MAX.unsigned_abs());
 
-/// Longest wait of a read whose index is beyond the newest one.
+/// Maximum wait of a read whose index is ahead of the latest applied index.
 pub(super) const AHEAD_WAIT: Duration = Duration::from_secs(1);
 
-/// Longest wait of a stale read at a server without a leader, before jitter of as much again. Its
-/// caller may then find a server that sees changes.
+/// Maximum wait of a stale read on a server without a leader; jitter can double it. The caller may
+/// then retry on a server that still sees changes.
 const LEADERLESS_WAIT: Duration = Duration::from_secs(10);
 
-/// Longest wait for the answer of the leader, as for a command in the log.
+/// Timeout for a call to the leader, the same as for a Raft command.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The parts of a server that methods work with.
+/// The server components that methods use.
 #[derive(Clone, Debug)]
 pub struct Server {
     pub(super) config: Arc<Config>,
     pub(super) reader: Reader,
     pub(super) raft: Raft,
-    /// `None` where the API runs without gossip.
+    /// `None` if the API runs without gossip.
     pub(super) membership: Option<Membership>,
-    /// The other servers; `None` where the API runs without the agent RPC.
+    /// The other servers, or `None` if the API runs without the agent RPC.
     pub(super) others: Option<Remote>,
-    /// The other datacenters; `None` outside the WAN pool.
+    /// Routes to remote datacenters, or `None` if this server is not in the WAN pool.
     pub(super) across: Option<Arc<Wan>>,
     pub(super) capacity: Arc<Capacity>,
-    /// Newest kind of operation that all servers can apply.
+    /// The newest operation kind that all servers can apply.
     pub(super) newest_kind: Arc<AtomicU16>,
     /// See [`Server::unreplicated`].
     pub(super) unreplicated: Arc<Mutex<HashMap<TypeId, Arc<dyn Any + Send + Sync>>>>,
 }
 
-/// The index of an answer, and how fresh it is.
+/// The index and freshness of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadMeta {
-    /// Last index that changed what the read can see; at least 1.
+    /// The last index at which the result changed; at least 1.
     pub index: Index,
     /// Whether the server knew a leader.
     pub known_leader: bool,
     /// Time since the server last heard from the leader; zero on the leader.
     pub last_contact: Duration,
-    /// How old the answer may be, if it was in the agent's cache.
+    /// An upper bound on the response's age, if it came from the agent's cache.
     pub cache_age: Option<Duration>,
 }
 
 impl ReadMeta {
-    /// That of an answer from a server that has no state, and has never heard from a leader.
+    /// The metadata of a server that has no state and has never heard from a leader.
     pub const UNHEARD: Self = Self {
         index: Index(1),
         known_leader: false,
@@ -79,8 +79,8 @@ impl ReadMeta {
 }
 
 impl Server {
-    /// Gives this server's one `T`. A group of methods keeps there what is not replicated, such as
-    /// writes that wait for a batch.
+    /// Returns this server's single instance of `T`, creating it on first use. Method groups use it
+    /// for unreplicated state, such as writes waiting for a batch.
     pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut all = self.unreplicated.lock().expect("no holder panics");
         let value = all
@@ -89,12 +89,12 @@ impl Server {
         Arc::clone(value).downcast().expect("its type is its key")
     }
 
-    /// Gives the WAN pool, if this server is in one.
+    /// Returns the WAN pool, if this server is in one.
     pub(super) fn wan(&self) -> Option<&Pool> {
         self.membership.as_ref()?.wan.as_ref()
     }
 
-    /// Gives the servers of another datacenter.
+    /// Returns the client for a remote datacenter's servers.
     pub(super) fn remote(&self, datacenter: &Datacenter) -> Result<Arc<Remote>, MethodError> {
         let wan = self
             .across
@@ -103,8 +103,8 @@ impl Server {
         wan.remote(datacenter)
     }
 
-    /// Lists the known datacenters: the local one, then by the median round-trip time to their servers,
-    /// and at a similar one by name. Servers that failed still count; those that left do not.
+    /// Lists the known datacenters: the local one first, then by median round-trip time to their
+    /// servers, and by name if those are similar. Failed servers count; servers that left do not.
     pub(super) fn datacenters(&self) -> Vec<Datacenter> {
         let local = self.config.datacenter.clone();
         let Some(pool) = self.wan() else {
@@ -113,14 +113,14 @@ impl Server {
         in_order(local, &pool.members(), |name| pool.round_trip(name))
     }
 
-    /// Gives the state once the index of `scopes` is above `context.index`, or the wait is over.
+    /// Returns the state once the index of `scopes` exceeds `context.index`, or the wait times out.
     ///
-    /// An index beyond the newest one is from before the state was made anew. That is answered at the
-    /// next change or after a second, so that its client begins again.
+    /// An index ahead of the latest applied one predates a reset of the state. Such a query returns
+    /// at the next change or after a second, so that its client starts over.
     ///
     /// # Errors
-    /// [`FreshError::NoLeader`] within 2 s of this server losing the leader, unless the read is stale:
-    /// that one is answered then, without a known leader. Safe to retry.
+    /// [`FreshError::NoLeader`] within 2 s of this server losing the leader. Safe to retry. A stale
+    /// read instead returns at that point and reports no known leader.
     pub(super) async fn long_poll(
         &self,
         context: &RequestContext,
@@ -133,7 +133,7 @@ impl Server {
         }
         let mut seen = context.index.filter(|index| *index > Index::ZERO);
         loop {
-            // Register before loading the state, so that no change falls between.
+            // Subscribe before loading the state, or a change between the two would be missed.
             let watched = scopes.iter().filter(|_| seen.is_some());
             let mut watchers: Vec<_> = watched.map(|scope| self.reader.watch(scope)).collect();
             let state = self.reader.state();
@@ -142,7 +142,7 @@ impl Server {
             let Some(last) = seen.filter(|last| index <= *last) else {
                 return Ok((state, ReadMeta { index, ..meta }));
             };
-            // Release the state while waiting, or a long poll keeps an old version in memory.
+            // Release the state while waiting, or the query would pin an old version in memory.
             drop(state);
             let is_ahead = || last > self.reader.applied().max(Index(1));
             let was_ahead = is_ahead();
@@ -151,7 +151,8 @@ impl Server {
             let is_over = tokio::select! {
                 biased;
                 changed = tokio::time::timeout_at(deadline, any_changed(&mut watchers)) => {
-                    // A server that was only behind may have caught up meanwhile: it waits on.
+                    // A server that was merely lagging may have caught up by now, and then keeps
+                    // waiting.
                     if was_ahead { is_ahead() } else { changed.is_err() }
                 }
                 // A partitioned server sees no more writes. Lock holders rely on this read to learn
@@ -159,14 +160,15 @@ impl Server {
                 () = self.raft.leader_lost(), if meta.known_leader => true,
             };
             if is_over {
-                // An answer after a long wait must be as fresh as an immediate one.
+                // A response after a long wait must be as consistent as an immediate one.
                 meta = self.refresh(context.consistency).await?;
                 seen = None;
             }
         }
     }
 
-    /// Applies `operations` atomically. Once this returns, this server's DNS and HTTP show them.
+    /// Applies `operations` atomically. When this returns, they are visible in this server's DNS
+    /// and HTTP API.
     pub(super) async fn commit(
         &self,
         context: &RequestContext,
@@ -182,7 +184,8 @@ impl Server {
         }
     }
 
-    /// Commits as [`Server::commit`] does, but only while this server leads: the command is not handed on.
+    /// Like [`Server::commit`], but only while this server is the leader: the command is never
+    /// forwarded.
     pub(super) async fn commit_as_leader(
         &self,
         context: &RequestContext,
@@ -195,17 +198,19 @@ impl Server {
         self.commit(&context, operations).await
     }
 
-    /// Has the leader answer a call that needs its memory. Gives `None` if this server leads.
+    /// Forwards a call that needs the leader's in-memory state. Returns `None` if this server is
+    /// the leader.
     ///
     /// # Errors
-    /// There is no leader, or its answer is an error. After a broken call it may have acted.
+    /// Fails if there is no leader or the leader returns an error. If the connection broke, the
+    /// leader may have executed the call.
     pub(super) async fn ask_leader(
         &self,
         context: &RequestContext,
         method: &str,
         request: impl FnOnce() -> Vec<u8>,
     ) -> Result<Option<Vec<u8>>, MethodError> {
-        // This waits out an election, and finds out that a leader has been deposed.
+        // This waits out an election, and detects a deposed leader.
         self.raft.fresh(Consistency::Default).await?;
         let status = self.raft.status();
         if status.leads() {
@@ -220,13 +225,13 @@ impl Server {
         };
         let answer = others.read_at(leader, &context, method, &request()).await;
         answer.map(Some).map_err(|error| match error {
-            // The status must not depend on which server was asked.
+            // The HTTP status must not depend on which server received the request.
             MethodError::Remote(RemoteError::Full(text)) => MethodError::TooMany(text),
             error => error,
         })
     }
 
-    /// Waits until this server's state is as fresh as `consistency` demands.
+    /// Waits until this server's state is as fresh as `consistency` requires.
     pub(super) async fn refresh(&self, consistency: Consistency) -> Result<ReadMeta, FreshError> {
         let mut meta = ReadMeta {
             index: Index(1),
@@ -241,7 +246,8 @@ impl Server {
             meta.known_leader = status.leader.is_some() && !status.leader_lost;
             meta.last_contact = status.last_contact(clock::now()).unwrap_or(NEVER);
         } else {
-            // An empty state that the cluster never had is not even stale.
+            // This server has no state yet. The cluster's state was never empty, so even a stale
+            // read must wait.
             self.raft.fresh(Consistency::Default).await?;
         }
         Ok(meta)
@@ -251,7 +257,7 @@ impl Server {
 impl From<QueryMeta<'_>> for ReadMeta {
     fn from(meta: QueryMeta<'_>) -> Self {
         Self {
-            // Clients take 0 for "no index" and would never block.
+            // Clients treat 0 as "no index" and would never block.
             index: Index(meta.index.max(1)),
             known_leader: meta.known_leader,
             last_contact: Duration::from_nanos(meta.last_contact.try_into().unwrap_or(0)),

@@ -1,6 +1,6 @@
-//! Several errors in one text, in the form in which clients of Consul know them.
+//! Joins several errors into one message, in the format that Consul's clients expect.
 
-/// A head that counts the errors, and a line for each.
+/// Formats `errors` as a header with their count, followed by one line each.
 pub fn several(errors: &[String]) -> String {
     let head = match errors.len() {
         1 => "1 error occurred:".to_owned(),

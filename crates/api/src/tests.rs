@@ -1,4 +1,4 @@
-//! Reads that wait, and writes that are seen once they are acknowledged.
+//! Tests of blocking queries, and of the visibility of acknowledged writes.
 
 use std::net::Ipv4Addr;
 use std::pin::pin;
@@ -99,7 +99,7 @@ fn blocking(index: Index) -> RequestContext {
     RequestContext {
         index: Some(index),
         wait: Some(WAIT),
-        // It watches from its first moment on, and waits for no other thread before.
+        // A stale read subscribes on its first poll, without first waiting for another thread.
         consistency: Consistency::Stale,
         ..RequestContext::default()
     }
@@ -110,7 +110,7 @@ async fn write(api: &Api, operations: Vec<Operation>) -> Index {
     api.apply(&context, operations).await.unwrap()
 }
 
-/// Whether `read` is still waiting after everything that is ready has run.
+/// Returns whether `read` is still pending after all ready tasks have run.
 macro_rules! still_waits {
     ($read:expr) => {
         tokio::time::timeout(Duration::from_millis(1), $read)
@@ -157,7 +157,7 @@ async fn a_full_catalog_takes_nothing_new_but_updates_and_removals() {
         let context = RequestContext::default();
         let error = api.apply(&context, operations).await.unwrap_err();
         assert!(error.is_refusal() && error.is_full(), "{error}");
-        // A client agent has the text alone.
+        // A client agent sees only the message.
         let told = MethodError::from_server(&error.to_string());
         assert!(told.is_full());
         error.to_string()
@@ -286,11 +286,11 @@ async fn a_service_that_appears_and_goes_wakes_its_readers() {
 mod waits {
     use super::*;
 
-    /// How long a read with `context` takes when nothing changes, and its index.
+    /// Returns how long a read with `context` takes when nothing changes, and its index.
     async fn time(context: RequestContext) -> (Duration, Index) {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
-        // Time stands still and jumps only when all tasks wait, so the write is not on that clock.
+        // The paused clock advances only when all tasks are idle, so setup is not counted.
         let start = clock::now();
         let answer = read_web(&api, &context).await.unwrap();
         (clock::now() - start, answer.meta.index)
@@ -310,7 +310,7 @@ mod waits {
         let (took, index) = time(blocking(Index(1_000))).await;
         assert!((AHEAD_WAIT..AHEAD_WAIT * 2).contains(&took), "{took:?}");
         assert_eq!(index, Index(1));
-        // A shorter wait is over before.
+        // A shorter wait times out first.
         let short = RequestContext {
             wait: Some(Duration::from_millis(100)),
             ..blocking(Index(1_000))
@@ -335,7 +335,7 @@ mod waits {
         let tasks = Tasks::new();
         let api = api(&tasks).await;
         let known = write(&api, register("web", 1)).await;
-        // The client has seen the next change at another server.
+        // The client has already seen the next change on another server.
         let context = blocking(Index(known.0 + 1));
         let mut read = pin!(read_web(&api, &context));
         assert!(still_waits!(&mut read));
@@ -360,13 +360,13 @@ mod waits {
 }
 
 impl Api {
-    /// Makes the API of a client agent that knows no server.
+    /// Creates the API of a client agent that knows no servers.
     pub fn client(config: Config) -> Self {
         let pools = herald_rpc::PoolConfig::default();
         Self::through(config, Servers::new(&pools, &Metrics::new(), &Tasks::new()))
     }
 
-    /// Reads a server's state past the authorizer.
+    /// Returns a server's state reader, bypassing the authorizer.
     pub fn reader(&self) -> &Reader {
         &self.server().unwrap().reader
     }

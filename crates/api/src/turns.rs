@@ -1,4 +1,4 @@
-//! Turns for answers that take long to write, so that they do not hold up others.
+//! Limits how many large responses are encoded at once, so that they do not delay other requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,27 +7,28 @@ use tokio::sync::Semaphore;
 
 use herald_base::conn_limit::shares::{Reservation, Share};
 
-/// Longest wait for a turn.
+/// Maximum wait for a permit.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Rows that are encoded without a turn: about a millisecond.
+/// Maximum number of rows encoded inline, without a permit: about a millisecond of work.
 const SMALL_ROWS_MAX: usize = 200;
-/// Bytes of forwarded answers that may wait for a turn.
+/// Maximum total size of the forwarded responses that are waiting for a permit.
 const MAX_BACKLOG_BYTES: usize = 256 << 20;
-/// Usual size of a row on the agent RPC, in octets.
+/// Typical size of a row in the agent RPC, in bytes.
 pub const ROW_OCTETS: usize = 1_000;
 
-/// An answer was not written. Nothing changed; a retry may succeed.
+/// A response was not encoded. No state changed; a retry may succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TurnError {
-    /// Too many others are being written.
+    /// Too many other large responses are being encoded.
     #[error("too many large answers are waiting, try again")]
     Busy,
-    /// The agent stops.
+    /// The agent is stopping.
     #[error("agent is stopping")]
     Stopping,
 }
 
-/// Turns for large answers: each takes a thread and much memory. Clones share them. Default: four.
+/// Limits concurrent encoding of large responses, each of which needs a thread and a lot of memory.
+/// Clones share the limit. Default: four.
 #[derive(Clone, Debug)]
 pub struct Turns {
     turns: Arc<Semaphore>,
@@ -48,18 +49,19 @@ impl Turns {
         }
     }
 
-    /// Counts a server's answer of `bytes` that has yet to be encoded, until the result is dropped.
+    /// Reserves `bytes` for a forwarded response that is waiting to be encoded, until the
+    /// reservation is dropped.
     ///
     /// # Errors
     /// [`TurnError::Busy`].
     pub(super) fn reserve(&self, bytes: usize) -> Result<Reservation, TurnError> {
-        // Small answers do not wait, and no single one is too large.
+        // Small responses never wait, and no single response is too large to admit.
         let counted = bytes.saturating_sub(SMALL_ROWS_MAX * ROW_OCTETS);
         let reservation = self.backlog.try_hold(counted.min(MAX_BACKLOG_BYTES / 2));
         reservation.ok_or(TurnError::Busy)
     }
 
-    /// Runs `write` at once for a few `rows`, and else as [`Turns::run`] does.
+    /// Runs the encoder inline if there are few `rows`, and otherwise like [`Turns::run`].
     ///
     /// # Errors
     /// [`TurnError`].
@@ -74,8 +76,8 @@ impl Turns {
         self.run(write).await
     }
 
-    /// Runs `write` on a thread of its own, once it has a turn. It keeps the turn until it is done: a
-    /// client that goes away does not make room for the next.
+    /// Acquires a permit and runs the encoder on a blocking thread. The permit is held until the
+    /// encoder finishes, even if the client disconnects.
     ///
     /// # Errors
     /// [`TurnError`].

@@ -1,14 +1,14 @@
-//! Reads time; the only place that does, so that tests can see where time enters.
+//! Clock access. No other module reads the time, so tests can see where time enters.
 //!
-//! **Invariant**: timers, deadlines and leases run on the monotonic clock. The wall clock is only
-//! shown to people (SOA serial, log lines, the history).
+//! **Invariant**: timers, deadlines and leases use the monotonic clock. The wall clock is only for
+//! display (SOA serial, log lines, the history).
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
 use herald_types::Timestamp;
 
-/// The monotonic clock of async code; tests may pause it.
+/// Returns the monotonic time for async code. Tests can pause this clock.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one place that reads this clock"
@@ -17,7 +17,7 @@ pub fn now() -> tokio::time::Instant {
     tokio::time::Instant::now()
 }
 
-/// The monotonic clock of plain threads.
+/// Returns the monotonic time for plain threads.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one place that reads this clock"
@@ -26,7 +26,7 @@ pub fn monotonic() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Time since 1970-01-01 UTC by the wall clock; zero if that clock is set before then.
+/// Returns the wall-clock time since the Unix epoch, or zero if the clock is set before it.
 #[expect(
     clippy::disallowed_methods,
     reason = "the one place that reads this clock"
@@ -42,8 +42,7 @@ pub fn timestamp() -> Timestamp {
     Timestamp(since_epoch().as_millis().try_into().unwrap_or(u64::MAX))
 }
 
-/// A time of the wall clock as people read it. Displayed as RFC 3339 writes it, in UTC with
-/// milliseconds.
+/// A wall-clock time as a calendar date. Displays as RFC 3339, in UTC with milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Utc {
     /// Year, month and day.
@@ -54,7 +53,7 @@ pub struct Utc {
 }
 
 impl Utc {
-    /// The time this long after 1970-01-01.
+    /// Converts a duration since the Unix epoch.
     pub fn new(since_epoch: Duration) -> Self {
         let seconds = since_epoch.as_secs();
         Self {
@@ -64,13 +63,13 @@ impl Utc {
         }
     }
 
-    /// Gives the time of a timestamp, if that is known.
+    /// Converts a timestamp. Returns `None` if the timestamp is unknown.
     pub fn of(time: Timestamp) -> Option<Self> {
         time.known()
             .map(|it| Self::new(Duration::from_millis(it.0)))
     }
 
-    /// As Go's `time.String` writes whole seconds: `2026-11-22 10:28:20 +0000 UTC`.
+    /// Formats like Go's `time.String`, in whole seconds: `2026-11-22 10:28:20 +0000 UTC`.
     pub fn to_go_string(self) -> String {
         let ((year, month, day), (hour, minute, second)) = (self.date, self.time);
         format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} +0000 UTC")
@@ -88,7 +87,7 @@ impl fmt::Display for Utc {
     }
 }
 
-/// Year, month and day of the Gregorian calendar, `days` after 1970-01-01.
+/// Returns the Gregorian year, month and day that is `days` after 1970-01-01.
 fn date(days: u64) -> (u64, u64, u64) {
     // Counted in years that begin in March, the leap day is the last of its year, and months follow
     // a pattern of 153 days for every five.

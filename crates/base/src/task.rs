@@ -1,4 +1,4 @@
-//! Spawns, cancels and awaits tasks and threads, so that stopping a part leaves nothing behind.
+//! Spawns, cancels and joins tasks and threads, so that a stopped component leaks none.
 
 use std::future::Future;
 use std::io;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The tasks and threads of one agent. Clones share them.
+/// The tasks and threads of one agent. Clones share the same set.
 #[derive(Clone, Debug, Default)]
 pub struct Tasks {
     tracker: TaskTracker,
@@ -19,13 +19,12 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// No tasks yet.
+    /// Creates an empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Runs `future` until it ends by itself or [`Tasks::stop`] is called, which drops it at its
-    /// next await.
+    /// Spawns `future`. [`Tasks::stop`] cancels it by dropping it at its next await point.
     pub fn spawn<F>(&self, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -33,7 +32,8 @@ impl Tasks {
         self.spawn_boxed(Box::pin(future), true);
     }
 
-    /// Runs `future` to its end: it watches [`Tasks::stopping`] itself and may drain.
+    /// Spawns `future` and lets it run to completion. It must watch [`Tasks::stopping`] itself, and
+    /// may drain before it returns.
     pub fn spawn_draining<F>(&self, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -41,8 +41,8 @@ impl Tasks {
         self.spawn_boxed(Box::pin(future), false);
     }
 
-    /// One kind of task for all futures: the runtime has code of its own for each kind, which for
-    /// all of them would be a fortieth of the program.
+    /// Boxes the future so that all tasks have one type. The runtime is monomorphised for each
+    /// future type, which would otherwise take a fortieth of the binary.
     fn spawn_boxed(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>, ends_at_stop: bool) {
         let stop = self.stop.clone();
         #[expect(clippy::disallowed_methods, reason = "the one place that spawns")]
@@ -54,11 +54,11 @@ impl Tasks {
         })));
     }
 
-    /// Runs `body` on a thread of its own named `name` (at most 15 octets are shown by the
-    /// system). It must watch [`Tasks::stopping`] and return soon after.
+    /// Runs `body` on a new thread called `name` (the OS shows at most 15 bytes of it). `body` must
+    /// watch [`Tasks::stopping`] and return promptly.
     ///
     /// # Errors
-    /// The system refuses another thread.
+    /// The OS cannot create the thread.
     pub fn spawn_thread<F>(&self, name: &str, body: F) -> io::Result<()>
     where
         F: FnOnce() + Send + 'static,
@@ -70,7 +70,7 @@ impl Tasks {
         Ok(())
     }
 
-    /// Gives a part of these tasks. Cancelling its [`Tasks::stopping`] ends that part alone.
+    /// Returns a child set. Cancelling its [`Tasks::stopping`] token stops only the child's tasks.
     #[must_use]
     pub fn part(&self) -> Self {
         Self {
@@ -79,20 +79,21 @@ impl Tasks {
         }
     }
 
-    /// Fires once [`Tasks::stop`] was called; `is_cancelled` asks without waiting.
+    /// Returns the token that [`Tasks::stop`] cancels.
     pub fn stopping(&self) -> CancellationToken {
         self.stop.clone()
     }
 
-    /// Asks everything to end and waits for it, at most `limit`. Whether all of it ended in time.
+    /// Cancels all tasks and waits up to `limit` for tasks and threads. Returns whether all
+    /// finished in time.
     pub async fn stop(&self, limit: Duration) -> bool {
         self.stop.cancel();
         self.tracker.close();
         let threads = std::mem::take(&mut *self.lock());
         let (joined, all_joined) = mpsc::sync_channel(1);
         let join = move || joined.send(threads.into_iter().all(|thread| thread.join().is_ok()));
-        // The threads see the same signal, but a join cannot be given up, and the runtime waits for
-        // its own threads when it ends: so another thread joins, and one of the runtime's waits no
+        // A thread join cannot be cancelled, and the runtime waits for its blocking threads at
+        // shutdown. So a separate thread does the joins, and the blocking task waits for it no
         // longer than `limit`.
         let joining = std::thread::Builder::new()
             .name("herald-join".to_owned())
@@ -105,7 +106,7 @@ impl Tasks {
         tokio::time::timeout(limit, ended).await.unwrap_or(false)
     }
 
-    /// A panic elsewhere does not make the list useless.
+    /// Locks the thread list, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
         self.threads.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -140,7 +141,7 @@ mod tests {
         tasks.spawn_thread("stuck", stuck).unwrap();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         assert!(!runtime.block_on(tasks.stop(Duration::from_millis(1))));
-        // Would wait for ever, were the thread joined in the runtime.
+        // This would hang if the runtime were joining the thread.
         drop(runtime);
         drop(release);
     }

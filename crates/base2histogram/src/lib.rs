@@ -1,29 +1,29 @@
-//! Histograms of `u64` values: what `openraft` counts its batches and delays with.
+//! Histograms of `u64` values, which `openraft` uses for batch sizes and latencies.
 //!
-//! `openraft` takes them from the crate of this name, whose 0.2.3 fills tables of 27 MB when it makes
-//! its first histogram: more than the rest of an idle server. This crate has the part of that
-//! interface that `openraft` uses, and no table. It goes once the other has a release without them.
+//! Version 0.2.3 of the upstream crate with this name fills 27 MB of tables for its first
+//! histogram, more than the rest of an idle server. This replacement implements only the interface
+//! that `openraft` uses, without tables. Remove it once upstream has a release without them.
 //!
 //! Each power of two is split into four buckets, so a percentile is at most a quarter too small.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Bits of a value, behind its first one, that choose the bucket.
+/// Number of bits after a value's leading one that select its bucket.
 const DETAIL_BITS: u32 = 2;
-/// Values below this have a bucket each.
+/// Values below this each have their own bucket.
 const EXACT: u64 = 1 << DETAIL_BITS;
 
-/// How often which values were recorded.
+/// A histogram with logarithmic buckets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
-    /// Counts by bucket, up to the last one that is not 0.
+    /// The count per bucket, up to the highest bucket used.
     counts: Vec<u64>,
     slots: PhantomData<T>,
 }
 
 impl<T> Histogram<T> {
-    /// A histogram without values.
+    /// Creates an empty histogram.
     pub fn new() -> Self {
         Self {
             counts: Vec::new(),
@@ -47,7 +47,7 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// How many values were recorded, and what many of them lie below.
+    /// Returns the sample count and percentiles.
     pub fn percentile_stats(&self) -> PercentileStats {
         let samples = self.samples();
         let at = |permille| self.quantile(samples, permille);
@@ -68,7 +68,8 @@ impl<T> Histogram<T> {
         self.counts.iter().copied().fold(0, u64::saturating_add)
     }
 
-    /// The least value of the bucket in which `permille` of all `samples` are reached; 0 without any.
+    /// Returns the lower bound of the bucket that contains the `permille` quantile, or 0 without
+    /// samples.
     fn quantile(&self, samples: u64, permille: u64) -> u64 {
         let wanted = (u128::from(samples) * u128::from(permille)).div_ceil(1_000);
         let mut seen = 0;
@@ -86,7 +87,7 @@ impl<T> Default for Histogram<T> {
     }
 }
 
-/// The bucket of a value.
+/// Returns the bucket index of a value.
 fn bucket(value: u64) -> usize {
     let index = match value.checked_ilog2() {
         Some(power) if value >= EXACT => {
@@ -98,7 +99,7 @@ fn bucket(value: u64) -> usize {
     usize::try_from(index).unwrap_or(usize::MAX)
 }
 
-/// The least value of a bucket.
+/// Returns the smallest value in a bucket.
 fn least(bucket: usize) -> u64 {
     let bucket = u64::try_from(bucket).unwrap_or(u64::MAX);
     match (bucket / EXACT).checked_sub(1) {
@@ -107,7 +108,7 @@ fn least(bucket: usize) -> u64 {
     }
 }
 
-/// Values that so many of all samples do not exceed, down to the bucket.
+/// Percentiles, each rounded down to the start of its bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each name says its share in percent")]
 pub struct PercentileStats {
@@ -132,14 +133,14 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Histograms below each other, a line for each: how many values there are of each power of two.
+/// A text chart with one line per histogram, showing the count for each power of two.
 #[derive(Clone, Debug, Default)]
 pub struct AsciiChart<T = ()> {
     rows: Vec<(String, Histogram<T>)>,
 }
 
 impl<T> AsciiChart<T> {
-    /// A chart without a line.
+    /// Creates an empty chart.
     pub fn new() -> Self {
         Self { rows: Vec::new() }
     }

@@ -1,4 +1,4 @@
-//! Addresses of peers, and of an agent's HTTP interface as operators write it: `host:port`,
+//! Peer addresses, and the address of an agent's HTTP API as operators write it: `host:port`,
 //! `http://…`, `https://…` or `unix://…`.
 
 use std::fmt;
@@ -8,9 +8,9 @@ use std::str::FromStr;
 
 use tokio::net::UdpSocket;
 
-/// Port of `http://host` without one (RFC 9110 §4.2.1).
+/// Default port of `http://host` (RFC 9110 §4.2.1).
 const HTTP_PORT: u16 = 80;
-/// Port of `https://host` without one (RFC 9110 §4.2.2).
+/// Default port of `https://host` (RFC 9110 §4.2.2).
 const HTTPS_PORT: u16 = 443;
 
 /// Host and port of a peer.
@@ -22,7 +22,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// `host` may stand in brackets, as an IPv6 address in a URL does.
+    /// Creates a target. `host` may be in brackets, like an IPv6 address in a URL.
     pub fn new(host: &str, port: u16) -> Self {
         let bare = host.strip_prefix('[').and_then(|it| it.strip_suffix(']'));
         let host = bare.unwrap_or(host).to_owned();
@@ -40,7 +40,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// An agent's HTTP interface, shown as `host:port` or as the path of the socket.
+/// The address of an agent's HTTP API, displayed as `host:port` or as the socket path.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum HttpAddress {
     /// HTTP over TCP.
@@ -52,7 +52,7 @@ pub enum HttpAddress {
     Socket(PathBuf),
 }
 
-/// Why a text is no address of an HTTP interface. Nothing was sent.
+/// The string is not a valid HTTP address. Nothing was sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "address {0:?} is not of the form host:port, http://host:port, https://host:port or unix:///path"
@@ -60,7 +60,7 @@ pub enum HttpAddress {
 pub struct HttpAddressError(String);
 
 impl HttpAddress {
-    /// Asks for TLS. A Unix socket stays plain: its traffic does not leave the machine.
+    /// Switches to TLS. A Unix socket stays plain, because its traffic never leaves the machine.
     #[must_use]
     pub fn over_tls(self) -> Self {
         match self {
@@ -69,12 +69,12 @@ impl HttpAddress {
         }
     }
 
-    /// Whether it is spoken to over TLS.
+    /// Returns whether the address uses TLS.
     pub fn is_secure(&self) -> bool {
         matches!(self, Self::Secure(_))
     }
 
-    /// The kind of network in the words that operators know: `tcp` or `unix`.
+    /// Returns the network name for error messages: `tcp` or `unix`.
     pub(super) fn network(&self) -> &'static str {
         match self {
             Self::Plain(_) | Self::Secure(_) => "tcp",
@@ -82,7 +82,7 @@ impl HttpAddress {
         }
     }
 
-    /// URL of `path` here, for messages.
+    /// Returns the URL of `path` at this address, for error messages.
     pub(super) fn url(&self, path: &str) -> String {
         match self {
             Self::Plain(_) => format!("http://{self}{path}"),
@@ -108,6 +108,7 @@ impl FromStr for HttpAddress {
         };
         let bare = bare.strip_suffix('/').unwrap_or(bare);
         let (host, port) = match bare.rsplit_once(':') {
+            // The last colon of an IPv6 address without brackets does not start a port.
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => {
                 (host, port.parse().map_err(|_| invalid())?)
             }
@@ -124,8 +125,8 @@ impl FromStr for HttpAddress {
     }
 }
 
-/// Opens a UDP socket that is connected to `peer`: it receives only the peer's datagrams, and the
-/// refusals of the peer's system.
+/// Opens a UDP socket connected to `peer`, so that it receives only that peer's datagrams and ICMP
+/// errors.
 pub async fn connect_udp(peer: SocketAddr) -> std::io::Result<UdpSocket> {
     let socket = match peer {
         SocketAddr::V4(_) => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,

@@ -1,4 +1,4 @@
-//! Prints questions and answers in the layout of `dig`, which operators read fluently.
+//! Formats DNS messages in the layout of `dig`, which operators are used to.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{RData, Record};
 use itertools::Itertools;
 
-/// Code of the option for extended errors (RFC 8914 §2).
+/// EDNS option code of extended errors (RFC 8914 §2).
 const EXTENDED_ERROR: u16 = 15;
 
 /// Writes the header and all sections of a message.
@@ -66,7 +66,7 @@ fn write_header(formatter: &mut fmt::Formatter<'_>, message: &Message) -> fmt::R
     )
 }
 
-/// The name of a response code, as `dig` shows it.
+/// Returns the name of a response code as `dig` prints it.
 pub fn mnemonic(code: ResponseCode) -> String {
     let text = match code {
         ResponseCode::NoError => "NOERROR",
@@ -94,7 +94,7 @@ fn write_edns(formatter: &mut fmt::Formatter<'_>, edns: &Edns) -> fmt::Result {
     Ok(())
 }
 
-/// Codes and texts of the extended errors (RFC 8914 §2).
+/// Returns the code and text of each extended error (RFC 8914 §2).
 pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
     let options = edns.options().as_ref().iter();
     let error = |(_, option): &(_, EdnsOption)| {
@@ -108,7 +108,7 @@ pub fn extended_errors(edns: &Edns) -> Vec<(u16, String)> {
     options.filter_map(error).collect()
 }
 
-/// One record as a zone file would hold it.
+/// Formats a record as a line of a zone file.
 pub fn line(record: &Record) -> String {
     let name = record.name.to_ascii();
     let (ttl, class, kind) = (record.ttl, record.dns_class, record.record_type());
@@ -116,7 +116,7 @@ pub fn line(record: &Record) -> String {
     format!("{name}{}{ttl}\t{class}\t{kind}\t{data}", tabs(&name, 0, 3))
 }
 
-/// The data of a record as a zone file would hold it; strings are quoted (RFC 1035 §5.1).
+/// Formats a record's data as in a zone file, with strings quoted (RFC 1035 §5.1).
 pub fn data(data: &RData) -> String {
     let RData::TXT(text) = data else {
         return data.to_string();
@@ -135,7 +135,7 @@ fn quote(string: &[u8]) -> String {
     format!("\"{escaped}\"")
 }
 
-/// Tabs from the end of `name`, after `before` octets more, to the column of tab stop `stop`.
+/// Returns the tabs that pad `name`, plus a prefix of `before` bytes, to tab stop `stop`.
 fn tabs(name: &str, before: usize, stop: usize) -> String {
     let reached = (name.len() + before) / 8;
     "\t".repeat(stop.saturating_sub(reached).max(1))

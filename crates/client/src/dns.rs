@@ -1,5 +1,4 @@
-//! Asks DNS questions over real sockets: one datagram, or any number of messages down one TCP
-//! connection.
+//! A DNS client on real sockets: one query over UDP, or any number pipelined on one TCP connection.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +17,7 @@ use herald_base::clock;
 use super::address::connect_udp;
 use super::{Transport, dig};
 
-/// One question, as `dig` would take it: a name and a type.
+/// A DNS question as `dig` takes it: a name and a type.
 #[derive(Clone, Debug)]
 pub struct Question {
     name: Name,
@@ -26,7 +25,7 @@ pub struct Question {
     edns_octets: Option<u16>,
 }
 
-/// The text is no question; nothing was sent.
+/// The string is not a valid question. Nothing was sent.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0:?} is no question, expected a name and a type as in \"web.service.consul SRV\"")]
 pub struct QuestionError(String);
@@ -34,7 +33,8 @@ pub struct QuestionError(String);
 impl FromStr for Question {
     type Err = QuestionError;
 
-    /// Reads `NAME TYPE`, as in `web.service.consul SRV`; the name is always taken as complete.
+    /// Parses `NAME TYPE`, as in `web.service.consul SRV`. The name is always treated as fully
+    /// qualified.
     fn from_str(text: &str) -> Result<Self, QuestionError> {
         let error = || QuestionError(text.to_owned());
         let (name, record_type) = text.split_once(' ').ok_or_else(error)?;
@@ -49,14 +49,14 @@ impl FromStr for Question {
 }
 
 impl Question {
-    /// Adds an OPT record (RFC 6891) that offers room for `octets`.
+    /// Adds an OPT record (RFC 6891) that advertises a UDP payload size of `bytes`.
     #[must_use]
     pub fn with_edns(mut self, octets: u16) -> Self {
         self.edns_octets = Some(octets);
         self
     }
 
-    /// A query message with a random id and RD set, as stub resolvers send it.
+    /// Builds a query with a random id and RD set, as a stub resolver would.
     fn message(&self) -> Message {
         let mut message = Message::query();
         message.metadata.recursion_desired = true;
@@ -70,45 +70,45 @@ impl Question {
     }
 }
 
-/// Why there is no answer.
+/// Why a DNS query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     /// The question cannot be encoded.
     #[error("cannot encode the question: {0}")]
     Encode(#[source] hickory_proto::ProtoError),
-    /// No connection, or it broke.
+    /// The connection could not be opened, or broke.
     #[error("cannot ask {0}: {1}")]
     Connection(SocketAddr, #[source] std::io::Error),
-    /// No answer in time.
+    /// The query timed out.
     #[error("no answer from {0} within {1:?}")]
     Timeout(SocketAddr, Duration),
-    /// The answer is no DNS message.
+    /// The response is not a valid DNS message.
     #[error("cannot read the answer of {0}: {1}")]
     Decode(SocketAddr, String),
 }
 
-/// An answer as received.
+/// A received DNS response.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// The message.
     pub message: Message,
     /// Its length, in octets.
     pub octets: usize,
-    /// Time from sending the question.
+    /// Time since the query was sent.
     pub elapsed: Duration,
     /// The server that answered.
     pub server: SocketAddr,
-    /// How it was asked.
+    /// The transport that was used.
     pub transport: Transport,
 }
 
 impl Answer {
-    /// The response code, with the bits that EDNS adds.
+    /// Returns the response code, including the extended bits from EDNS.
     pub fn code(&self) -> ResponseCode {
         self.message.metadata.response_code
     }
 
-    /// Data of the answer section with the type asked for, as text, sorted.
+    /// Returns the data of the answer records of the queried type, as sorted strings.
     pub fn data(&self) -> Vec<String> {
         let asked = self.message.queries.first().map(|query| query.query_type);
         let records = self.message.answers.iter();
@@ -123,23 +123,23 @@ impl Answer {
         })
     }
 
-    /// Ports of the SRV records in the answer section, sorted.
+    /// Returns the ports of the SRV records in the answer section, sorted.
     pub fn ports(&self) -> Vec<u16> {
         self.services().map(|srv| srv.port).sorted().collect()
     }
 
-    /// Targets of the SRV records in the answer section, in their order.
+    /// Returns the targets of the SRV records in the answer section, in message order.
     pub fn targets(&self) -> Vec<Name> {
         self.services().map(|srv| srv.target.clone()).collect()
     }
 
-    /// Address that an SRV target has in the additional section.
+    /// Returns the address of an SRV target from the additional section.
     pub fn glue(&self, target: &Name) -> Option<IpAddr> {
         let mut records = self.message.additionals.iter();
         records.find_map(|record| record.data.ip_addr().filter(|_| record.name == *target))
     }
 
-    /// Gives the serial of the SOA record in the answer section, if the server is an authority for it.
+    /// Returns the serial of the SOA record in the answer section, if the answer is authoritative.
     pub fn serial(&self) -> Option<u32> {
         self.message.answers.iter().find_map(|it| match &it.data {
             RData::SOA(soa) if self.message.authoritative => Some(soa.serial),
@@ -147,7 +147,8 @@ impl Answer {
         })
     }
 
-    /// Whether the authority section holds the zone's SOA, as negative answers must (RFC 2308 §3).
+    /// Returns whether the authority section holds an SOA record, as negative answers must
+    /// (RFC 2308 §3).
     pub fn has_soa(&self) -> bool {
         let soa = |record: &Record| record.record_type() == RecordType::SOA;
         self.message.authorities.iter().any(soa)
@@ -166,11 +167,11 @@ impl fmt::Display for Answer {
     }
 }
 
-/// Time without an answer after which a datagram counts as lost, and the question is sent again.
+/// Time after which an unanswered UDP query is considered lost and sent again.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Asks one question. Datagrams get lost, also at a server that sheds load: over UDP the question
-/// is sent again every 500 ms, as resolvers do.
+/// Sends one query and waits for its answer. Datagrams can be lost or shed by an overloaded server,
+/// so a UDP query is resent every 500 ms, as resolvers do.
 ///
 /// # Errors
 /// [`AskError`].
@@ -196,6 +197,7 @@ pub async fn ask(
             };
             let length = received?;
             let datagram = buffer.get(..length).unwrap_or_default();
+            // Ignore datagrams whose id, the first two bytes, is not the query's.
             if datagram.get(..2) == octets.get(..2) {
                 return Ok(datagram.to_vec());
             }
@@ -205,17 +207,17 @@ pub async fn ask(
     decode(server, Transport::Udp, &datagram, started.elapsed())
 }
 
-/// Sends all questions down one TCP connection before reading the first answer (RFC 7766 §6.2.1.1)
-/// and returns the answers in the order of the questions.
+/// Sends all queries on one TCP connection before reading the first answer (RFC 7766 §6.2.1.1), and
+/// returns the answers in the order of `questions`.
 ///
 /// # Errors
-/// [`AskError`]; one missing answer fails all.
+/// [`AskError`]. One missing answer fails the whole call.
 pub async fn ask_pipelined(
     server: SocketAddr,
     questions: &[Question],
     limit: Duration,
 ) -> Result<Vec<Answer>, AskError> {
-    // Ids are what answers are matched by, so they must differ: a random start, then counting.
+    // Answers are matched by id, so ids must be unique: count up from a random start.
     let first = rand::random::<u16>();
     let ids = |position: usize| first.wrapping_add(u16::try_from(position).unwrap_or(u16::MAX));
     let mut octets = Vec::new();
@@ -223,7 +225,7 @@ pub async fn ask_pipelined(
         let mut message = question.message();
         message.metadata.id = ids(position);
         let message = message.to_vec().map_err(AskError::Encode)?;
-        // A message with one question is far shorter than what the length can say.
+        // A message with one question always fits the 16-bit length prefix.
         let length = u16::try_from(message.len()).unwrap_or(u16::MAX);
         octets.extend_from_slice(&length.to_be_bytes());
         octets.extend_from_slice(&message);
@@ -245,6 +247,7 @@ pub async fn ask_pipelined(
         .iter()
         .map(|message| decode(server, Transport::Tcp, message, started.elapsed()))
         .collect::<Result<Vec<_>, _>>()?;
+    // The server may answer out of order.
     answers.sort_by_key(|answer| answer.message.metadata.id.wrapping_sub(first));
     Ok(answers)
 }

@@ -1,21 +1,22 @@
-//! The answer and the bounds of `/v1/agent/service/drain`, which `http` and `herald services drain` share.
+//! The response and limits of `/v1/agent/service/drain`, shared by `http` and
+//! `herald services drain`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Longest wait for the servers, unless the caller names one.
+/// Default time to wait for the servers.
 pub const WAIT_DEFAULT: Duration = Duration::from_secs(2);
-/// Longest wait that a caller may name.
+/// Maximum wait that a caller may request.
 pub const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// The living servers, by whether they have applied the begin or end of a drain.
+/// The live servers, split by whether they have applied the start or end of a drain.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DrainReport {
-    /// Servers whose answers show it.
+    /// Servers whose responses reflect the change.
     pub confirmed: Vec<SocketAddr>,
-    /// Servers that did not say so within the wait.
+    /// Servers that did not confirm the change in time.
     pub unconfirmed: Vec<SocketAddr>,
 }

@@ -1,7 +1,7 @@
-//! One HTTP/1 exchange on a connection of its own, for the command line and for health checks.
+//! A single HTTP/1 request on a dedicated connection, for the command line and for health checks.
 //!
-//! The caller connects and bounds the time. Failures are texts in the words of Go, which operators
-//! match on.
+//! The caller connects and enforces the timeout. Errors are strings worded as in Go, because
+//! operators match on them.
 
 use std::fmt;
 use std::io;
@@ -22,13 +22,14 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 type Http1Connection = Connection<TokioIo<Box<dyn Stream>>, Full<Bytes>>;
 
-/// The body of an answer. It owns the connection, and drives it while it is read.
+/// A response body. It owns the connection and drives it while being read.
 pub struct Body {
     frames: Incoming,
     connection: Fuse<Http1Connection>,
 }
 
-/// Sends `request` and reads the head of the answer. Without `head_octets_max`, hyper's bound holds.
+/// Sends `request` and reads the response head. If `max_head_bytes` is `None`, hyper's default
+/// limit applies.
 pub async fn send(
     stream: Box<dyn Stream>,
     request: Request<Full<Bytes>>,
@@ -47,14 +48,14 @@ pub async fn send(
 }
 
 impl Body {
-    /// Reads the next octets; `None` at the end.
+    /// Reads the next chunk, or returns `None` at the end of the body.
     pub async fn next(&mut self) -> Result<Option<Bytes>, String> {
         let frame = drive(self.frames.frame(), &mut self.connection).await;
         let frame = frame.transpose().map_err(|error| explain(&error))?;
         Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
     }
 
-    /// Reads all of it, which must not be longer than `octets_max`, and shuts the connection down.
+    /// Reads the whole body, up to `max_bytes`, and shuts the connection down.
     pub async fn collect(mut self, octets_max: usize) -> Result<Bytes, String> {
         let body = Limited::new(self.frames, octets_max).collect();
         let body = drive(body, &mut self.connection).await;
@@ -66,8 +67,8 @@ impl Body {
     }
 }
 
-/// The result of `exchange`, for which `connection` must be driven meanwhile. A connection that
-/// ends first leaves behind what it has received.
+/// Awaits `exchange` while driving `connection`. If the connection closes first, `exchange` can
+/// still read what was received.
 pub async fn drive<T>(exchange: impl Future<Output = T>, connection: impl Future) -> T {
     let mut exchange = pin!(exchange);
     tokio::select! {
@@ -77,7 +78,7 @@ pub async fn drive<T>(exchange: impl Future<Output = T>, connection: impl Future
     }
 }
 
-/// Method and URL of a request, as messages show them.
+/// The method and URL of a request, as shown in error messages.
 #[derive(Clone, Debug)]
 pub struct Call(pub Method, pub String);
 
@@ -89,7 +90,7 @@ impl fmt::Display for Call {
     }
 }
 
-/// Words a system error as Go does.
+/// Formats an I/O error as Go does.
 pub fn reason(error: &io::Error) -> String {
     let text = error.to_string();
     let end = text.find(" (os error").unwrap_or(text.len());
@@ -100,7 +101,7 @@ pub fn reason(error: &io::Error) -> String {
     }
 }
 
-/// An error with its causes, outermost first.
+/// Formats an error with its causes, outermost first.
 fn explain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |error| error.source());
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))

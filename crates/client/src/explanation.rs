@@ -1,4 +1,4 @@
-//! The body of `/v1/dns/explain`: `dns::explain` fills it, `herald explain` reads it.
+//! The response body of `/v1/dns/explain`, built by `dns::explain` and read by `herald explain`.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,34 +6,34 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Explanation {
-    /// The name as it was understood: complete, in lower case.
+    /// The normalized name: fully qualified and in lower case.
     pub name: String,
-    /// The type asked for.
+    /// The queried record type.
     #[serde(rename = "Type")]
     pub record_type: String,
-    /// Which rule the name fell under, in one word.
+    /// The rule that matched the name, in one word.
     pub rule: String,
-    /// What the name denotes, in a sentence.
+    /// What the name refers to, in one sentence.
     pub meaning: String,
-    /// The service that the name denotes or would denote, where it is registered.
+    /// The service that the name refers to or would refer to, if it is registered.
     pub service: Option<String>,
-    /// Tags that the name asks for.
+    /// The tags that the name filters by.
     #[serde(default)]
     pub tags: Vec<String>,
-    /// The node that the name denotes.
+    /// The node that the name refers to.
     pub node: Option<String>,
-    /// Index of the catalog's state that the instances are from.
+    /// The catalog index at which the instances were read.
     pub index: u64,
-    /// Time to live of what is answered, where that comes from the configuration.
+    /// The TTL of the answer, if it comes from the configuration.
     #[serde(rename = "TTL")]
     pub ttl: Option<Ttl>,
     /// The instances of the service.
     pub instances: Option<Instances>,
     /// The answer to each kind of client.
     pub answers: Vec<ClientAnswer>,
-    /// The records for a client that takes 1,232 octets.
+    /// The records for a client that accepts 1,232 bytes.
     pub records: Records,
-    /// Further circumstances that shape the answers.
+    /// Other conditions that affect the answers.
     pub notes: Vec<String>,
 }
 
@@ -43,7 +43,7 @@ pub struct Explanation {
 pub struct Ttl {
     /// In seconds.
     pub seconds: u32,
-    /// The configuration key.
+    /// The setting that it comes from.
     pub source: String,
 }
 
@@ -51,14 +51,14 @@ pub struct Ttl {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Instances {
-    /// All that are registered under its name.
+    /// The number of instances registered under the service's name.
     pub registered: usize,
-    /// Those of them that the answer is drawn from, each record once.
+    /// The number of instances that the answer is selected from, counting duplicate records once.
     pub included: usize,
-    /// The first ones in the order of lists, at most `dns::explain::INSTANCES_MAX`.
+    /// The first instances in listing order, at most `dns::explain::INSTANCES_MAX`.
     #[serde(rename = "List")]
     pub shown: Vec<InstanceReport>,
-    /// Only one of those included is answered, as a CNAME.
+    /// Whether the answer is a CNAME to just one of the included instances.
     #[serde(skip)]
     pub aliases: bool,
 }
@@ -72,29 +72,29 @@ pub struct InstanceReport {
     /// Its id.
     #[serde(rename = "ID")]
     pub id: String,
-    /// Its own address, else that of its node.
+    /// Its own address, or else that of its node.
     pub address: String,
     /// Its port.
     pub port: u16,
-    /// Whether the answer is drawn from it.
+    /// Whether it is a candidate for the answer.
     pub included: bool,
-    /// The record that it gives, or why it gives none.
+    /// The record that it produces, or why it produces none.
     pub reason: String,
-    /// The check that keeps it out, or that warns.
+    /// The check that excludes it, or that is in warning state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<CheckReport>,
 }
 
-/// A check that does not pass.
+/// A check that is not passing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct CheckReport {
     /// Its id on the node of the instance.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The beginning of its output, or the reason of a maintenance.
+    /// The start of its output, or the maintenance reason.
     pub output: String,
-    /// When it got its status (RFC 3339); `None` if the servers do not know that.
+    /// When it entered its current status (RFC 3339), or `None` if the servers do not know.
     pub since: Option<String>,
 }
 
@@ -102,11 +102,11 @@ pub struct CheckReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClientAnswer {
-    /// Which client.
+    /// The kind of client.
     pub client: String,
     /// The response code, as `dig` shows it.
     pub status: String,
-    /// Records in the answer section.
+    /// The number of records in the answer section.
     pub records: usize,
     /// Length of the message.
     pub octets: usize,
@@ -115,11 +115,11 @@ pub struct ClientAnswer {
     /// Codes and texts of extended errors (RFC 8914).
     #[serde(rename = "ExtendedErrors")]
     pub errors: Vec<String>,
-    /// The limit that left out records, if one did.
+    /// The limit that caused records to be omitted, if any.
     pub limit: Option<String>,
 }
 
-/// The records of an answer as a zone file would hold them.
+/// The records of an answer, in zone file format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Records {

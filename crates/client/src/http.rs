@@ -1,5 +1,5 @@
-//! HTTP client of the own API, over TCP, TLS, a Unix socket or memory: one request, one connection,
-//! everything bounded but the length of a stream that is read as it comes.
+//! An HTTP client for herald's API over TCP, TLS, a Unix socket or an in-process pipe. Each request
+//! opens its own connection. Everything is bounded except the length of a streamed response.
 
 use std::io;
 use std::ops::ControlFlow;
@@ -22,14 +22,14 @@ pub use super::address::{HttpAddress, HttpAddressError};
 use super::exchange::{self, Body, Call, Stream, reason};
 use herald_base::tls::TlsClient;
 
-/// Longest body of an answer, in octets.
+/// Maximum size of a response body.
 const BODY_OCTETS_MAX: usize = 256 * 1024 * 1024;
-/// How much of a refusal to an endless read is kept, in octets.
+/// Maximum size of the error body of a streaming request.
 const REASON_OCTETS_MAX: usize = 64 * 1024;
-/// Octets on their way through a connection in memory, in each direction.
+/// Buffer size of an in-process connection, per direction.
 const PIPE_OCTETS_MAX: usize = 64 * 1024;
 
-/// An answer.
+/// An HTTP response with its whole body.
 #[derive(Clone, Debug)]
 pub struct HttpAnswer {
     /// Its status.
@@ -41,13 +41,13 @@ pub struct HttpAnswer {
 }
 
 impl HttpAnswer {
-    /// The body as text, with replacement characters where it is none.
+    /// Returns the body as a string, replacing invalid UTF-8.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 }
 
-/// Why a request has no useful answer.
+/// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
     /// The address cannot be reached; nothing was sent.
@@ -56,42 +56,42 @@ pub enum RequestError {
     /// The TLS handshake failed; nothing was sent.
     #[error("{0}: tls: {1}")]
     Tls(Call, #[source] io::Error),
-    /// The exchange broke off; the request may have been carried out.
+    /// The connection broke. The request may have been applied.
     #[error("{0}: {1}")]
     Exchange(Call, String),
-    /// No whole answer in time; the request may have been carried out.
+    /// The response did not complete in time. The request may have been applied.
     #[error("{0}: no answer within {1:?}")]
     Timeout(Call, Duration),
-    /// The agent refused.
+    /// The agent rejected the request.
     #[error("Unexpected response code: {} ({text})", .status.as_u16())]
     Status {
-        /// Status of the answer.
+        /// The response status.
         status: StatusCode,
-        /// Its body: the reason.
+        /// The response body, which gives the reason.
         text: String,
     },
-    /// The answer is not the JSON expected.
+    /// The response is not the expected JSON.
     #[error("{0}: cannot read the answer: {1}")]
     Json(Call, #[source] serde_json::Error),
 }
 
-/// Asks one agent.
+/// An HTTP client for one agent.
 #[derive(Clone, Debug)]
 pub struct HttpClient {
     address: HttpAddress,
     token: Option<String>,
     /// User and password (RFC 7617).
     pub credentials: Option<(String, String)>,
-    /// Needed where the address asks for TLS.
+    /// Required if the address uses TLS.
     pub tls: Option<TlsClient>,
-    /// Longest time for one request.
+    /// Timeout of a single request.
     pub limit: Duration,
-    /// Takes the connections where the agent is in this process.
+    /// Hands connections to an agent that runs in this process.
     pipes: Option<mpsc::Sender<DuplexStream>>,
 }
 
 impl HttpClient {
-    /// A client of the agent at `address`; each request takes at most `limit`.
+    /// Creates a client for the agent at `address`. Each request times out after `timeout`.
     pub fn new(address: HttpAddress, token: Option<String>, limit: Duration) -> Self {
         Self {
             address,
@@ -103,7 +103,8 @@ impl HttpClient {
         }
     }
 
-    /// Makes a client of the agent in this process, which serves the connections that `pipes` gets.
+    /// Creates a client for the agent in this process, which serves the connections sent to
+    /// `pipes`.
     pub fn in_process(pipes: mpsc::Sender<DuplexStream>, limit: Duration) -> Self {
         Self {
             pipes: Some(pipes),
@@ -111,7 +112,7 @@ impl HttpClient {
         }
     }
 
-    /// Asks for `path` (with its query) and reads the JSON answer.
+    /// Sends a GET for `path`, which may include a query string, and decodes the JSON response.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
@@ -119,7 +120,7 @@ impl HttpClient {
         Ok(self.read(Method::GET, path, String::new()).await?.1)
     }
 
-    /// Sends `body` as it is, and reads the JSON answer with its headers.
+    /// Sends `body` unchanged, and returns the response headers and the decoded JSON body.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
@@ -134,7 +135,7 @@ impl HttpClient {
         Ok((answer.headers, content))
     }
 
-    /// Reads the JSON of the answer to a request.
+    /// Decodes a JSON response body.
     pub(super) fn decode<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -153,7 +154,7 @@ impl HttpClient {
         self.write(Method::PUT, path, body).await
     }
 
-    /// Sends `body` as JSON, or no body for null.
+    /// Sends `body` as JSON, or an empty body if it is null.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
@@ -170,7 +171,7 @@ impl HttpClient {
         accept(self.send(method, path, body).await?)
     }
 
-    /// Sends a request; any status is an answer.
+    /// Sends a request and returns the response, whatever its status.
     ///
     /// # Errors
     /// [`RequestError`], but not `Status`.
@@ -189,8 +190,8 @@ impl HttpClient {
         self.within(call, exchange).await?
     }
 
-    /// Asks for `path` and hands on what comes, as it comes, until the agent ends the answer or
-    /// `each` breaks off. The limit holds until the answer begins; then it may take for ever.
+    /// Sends a GET for `path` and passes each chunk of the body to `on_chunk` as it arrives, until
+    /// the body ends or `on_chunk` breaks. The timeout applies only until the response starts.
     ///
     /// # Errors
     /// [`RequestError`], also for any status but 200.
@@ -217,7 +218,7 @@ impl HttpClient {
         Ok(())
     }
 
-    /// Waits for one step of a request, no longer than its limit.
+    /// Awaits one step of a request, subject to the request timeout.
     async fn within<F: Future>(&self, call: &Call, step: F) -> Result<F::Output, RequestError> {
         let result = tokio::time::timeout(self.limit, step).await;
         result.map_err(|_| RequestError::Timeout(call.clone(), self.limit))
@@ -283,7 +284,7 @@ impl HttpClient {
     }
 }
 
-/// An answer with all of its body, which must not be longer than `octets_max`.
+/// Reads a response with its whole body, up to `max_bytes`.
 async fn collect(
     call: &Call,
     answer: Response<Body>,
@@ -297,6 +298,7 @@ async fn collect(
     })
 }
 
+/// Turns any status other than 200 into an error.
 pub(super) fn accept(answer: HttpAnswer) -> Result<HttpAnswer, RequestError> {
     match answer.status {
         StatusCode::OK => Ok(answer),
@@ -311,7 +313,7 @@ fn broken(call: &Call) -> impl Fn(String) -> RequestError {
     |reason| RequestError::Exchange(call.clone(), reason)
 }
 
-/// `path` with a query string, if there are parameters.
+/// Appends `parameters`, if there are any, to `path` as a query string.
 pub fn with_query(path: &str, parameters: &[String]) -> String {
     match parameters {
         [] => path.to_owned(),
@@ -319,8 +321,8 @@ pub fn with_query(path: &str, parameters: &[String]) -> String {
     }
 }
 
-/// `text` as part of a path or query: everything but unreserved characters is percent-encoded
-/// (RFC 3986 §2.3).
+/// Percent-encodes everything but unreserved characters (RFC 3986 §2.3), for use in a path or query
+/// string.
 pub fn encode(text: &str) -> String {
     text.bytes()
         .map(|octet| match octet {
@@ -338,7 +340,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_connection_names_method_url_and_address() {
-        // Nobody listens on a port that was just given back.
+        // Nothing listens on a port that was just released.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);

@@ -1,4 +1,4 @@
-//! Typed calls of `/v1/kv`: reads, long polls, writes and deletes of keys.
+//! A typed client for `/v1/kv`: reads, blocking queries, writes and deletes.
 
 use std::time::Duration;
 
@@ -11,20 +11,20 @@ use serde::{Deserialize, Deserializer};
 
 use super::http::{HttpClient, Method, RequestError, accept, encode, with_query};
 
-/// A key with its value and what the store knows of it.
+/// A key with its value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Entry {
-    /// The whole key.
+    /// The full key.
     pub key: String,
     /// The value, decoded.
     #[serde(deserialize_with = "from_base64")]
     pub value: Vec<u8>,
-    /// A number that only clients give a meaning.
+    /// An opaque number for use by clients.
     pub flags: u64,
     /// The session that holds the key's lock.
     pub session: Option<String>,
-    /// How often the lock was acquired.
+    /// How many times the lock has been acquired.
     pub lock_index: u64,
     /// Index of the write that created the key.
     pub create_index: u64,
@@ -32,7 +32,7 @@ pub struct Entry {
     pub modify_index: u64,
 }
 
-/// The result of a read, with the index from which a long poll goes on.
+/// The result of a read, with the index to pass to the next blocking query.
 #[derive(Clone, Debug)]
 pub struct Indexed<T> {
     /// Value of `X-Consul-Index`.
@@ -41,25 +41,25 @@ pub struct Indexed<T> {
     pub content: T,
 }
 
-/// Makes a read wait for a change.
+/// Parameters that make a read block until something changes.
 #[derive(Clone, Copy, Debug)]
 pub struct LongPoll {
-    /// Index of the last read; 0 does not wait.
+    /// Index of the previous read. With 0 the read does not block.
     pub index: u64,
-    /// Longest wait. The request's own limit grows by it.
+    /// Maximum time to block, which is added to the request timeout.
     pub wait: Duration,
 }
 
-/// The condition under which a write is carried out.
+/// The condition under which a write is applied.
 #[derive(Clone, Copy, Debug)]
 pub enum Condition<'a> {
-    /// The write is always carried out.
+    /// The write is unconditional.
     Always,
     /// The key has this modify index; 0 if it must not exist.
     Cas(u64),
-    /// This session gets the key's lock.
+    /// This session acquires the key's lock.
     Acquire(&'a str),
-    /// This session holds the key's lock, and gives it up.
+    /// This session holds the key's lock and releases it.
     Release(&'a str),
 }
 
@@ -71,7 +71,7 @@ pub struct KvClient {
 }
 
 impl KvClient {
-    /// Makes a client that adds `parameters`, such as `dc=dc2` or `stale=`, to each request.
+    /// Creates a client that adds `parameters`, such as `dc=dc2` or `stale=`, to each request.
     pub fn new(http: HttpClient, parameters: Vec<String>) -> Self {
         Self { http, parameters }
     }
@@ -79,7 +79,7 @@ impl KvClient {
     /// Reads one key.
     ///
     /// # Errors
-    /// [`RequestError`]; a missing key is none.
+    /// [`RequestError`]. A missing key is not an error.
     pub async fn get(
         &self,
         key: &str,
@@ -93,7 +93,7 @@ impl KvClient {
     /// Reads all keys that start with `prefix`, sorted.
     ///
     /// # Errors
-    /// [`RequestError`]; a prefix without keys is none.
+    /// [`RequestError`]. A prefix without keys is not an error.
     pub async fn list(
         &self,
         prefix: &str,
@@ -102,10 +102,11 @@ impl KvClient {
         self.read(prefix, vec!["recurse=".to_owned()], poll).await
     }
 
-    /// Lists the names that start with `prefix`, each cut behind its next `separator` unless that is empty.
+    /// Lists the keys that start with `prefix`, each truncated after its next `separator` unless
+    /// that is empty.
     ///
     /// # Errors
-    /// [`RequestError`]; a prefix without keys is none.
+    /// [`RequestError`]. A prefix without keys is not an error.
     pub async fn keys(
         &self,
         prefix: &str,
@@ -117,7 +118,7 @@ impl KvClient {
         self.read(prefix, parameters, poll).await
     }
 
-    /// Writes a key, and tells whether the condition was met.
+    /// Writes a key and returns whether the condition was met.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -139,7 +140,7 @@ impl KvClient {
         Ok(self.http.read(Method::PUT, &path, value).await?.1)
     }
 
-    /// Deletes a key; `false` if it has another modify index than `cas`.
+    /// Deletes a key. Returns `false` if its modify index differs from `cas`.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -169,25 +170,26 @@ impl KvClient {
             // A wait of zero would mean the agent's default.
             let milliseconds = wait.as_millis().max(1);
             parameters.push(format!("index={index}&wait={milliseconds}ms"));
-            // Agents wait up to a sixteenth longer than asked.
+            // Agents add up to a sixteenth of the wait as jitter.
             http.limit += wait + wait / 16;
         }
         let path = self.path(key, parameters);
         let answer = http.send(Method::GET, &path, Bytes::new()).await?;
         let index = answer.headers.get("x-consul-index");
         let index: Option<u64> = index.and_then(|value| value.to_str().ok()?.parse().ok());
-        // A 404 without an index comes from something that has no keys at all, such as a proxy.
+        // A 404 without an index does not come from the KV store, but from something like a proxy.
         let content = if answer.status == StatusCode::NOT_FOUND && index.is_some() {
             Vec::new()
         } else {
             http.decode(Method::GET, &path, &accept(answer)?.body)?
         };
+        // An index of 0 would keep the caller's next query from blocking.
         let index = index.unwrap_or_default().max(1);
         Ok(Indexed { index, content })
     }
 
     fn path(&self, key: &str, parameters: impl IntoIterator<Item = String>) -> String {
-        // An agent would normalise such segments in a path, which then names another key.
+        // The agent normalizes empty and dot segments in a path, which would change the key.
         let mut segments = key.strip_suffix('/').unwrap_or(key).split('/');
         let is_plain = !segments.any(|segment| matches!(segment, "" | "." | ".."));
         let separator = if is_plain { "/" } else { "%2F" };
@@ -197,7 +199,7 @@ impl KvClient {
     }
 }
 
-/// Decodes a value, which is null where it is empty.
+/// Decodes a base64 value. An empty value is sent as null.
 fn from_base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
     let text = Option::<String>::deserialize(deserializer)?.unwrap_or_default();
     BASE64.decode(text.as_bytes()).map_err(D::Error::custom)

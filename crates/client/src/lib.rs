@@ -1,9 +1,10 @@
-//! Clients of the own interfaces: HTTP (plain, over TLS or a Unix socket) for the
-//! command line, DNS for the demo and the tests.
+//! Clients for herald's own interfaces: HTTP (plain, over TLS or over a Unix socket) for the
+//! command line, and DNS for the demo and the tests.
 //!
-//! `exchange` makes one HTTP request, also for checks, and `explanation` has the answer of `explain`.
-//! `kv` and `session` are typed calls of keys and sessions.
-//! The clients bound what they read and how long they wait; neither knows about agents or the catalog.
+//! `exchange` performs a single HTTP request and is shared with health checks. `explanation` holds
+//! the response types of `explain`. `kv` and `session` are typed clients for the KV and session
+//! APIs. The clients limit response size and wait time, and know nothing about agents or the
+//! catalog.
 
 pub mod address;
 pub mod dig;
@@ -15,7 +16,7 @@ pub mod http;
 pub mod kv;
 pub mod session;
 
-/// How a DNS question travels.
+/// The transport of a DNS query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum Transport {

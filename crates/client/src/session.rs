@@ -1,4 +1,4 @@
-//! Typed calls of `/v1/session`: creates, renews and destroys sessions.
+//! A typed client for `/v1/session`: creates, renews and destroys sessions.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use herald_types::duration;
 
 use super::http::{HttpClient, Method, RequestError, encode, with_query};
 
-/// Pause after a renewal that failed.
+/// Delay before a failed renewal is retried.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// The fate of a session's keys at its end.
+/// What happens to a session's keys when it is invalidated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Behavior {
@@ -32,17 +32,17 @@ pub struct Session {
     /// Its id.
     pub id: String,
     ttl: Duration,
-    /// When its creation was sent: the servers began to count the TTL no earlier.
+    /// When the create request was sent. The servers started the TTL no earlier than this.
     created: Instant,
 }
 
 /// Why a session can no longer be relied on.
 #[derive(Debug, thiserror::Error)]
 pub enum SessionLoss {
-    /// The servers have ended it.
+    /// The servers have invalidated it.
     #[error("the session has ended")]
     Ended,
-    /// No renewal succeeded within its TTL; the servers may end it at any time.
+    /// No renewal succeeded within its TTL, so the servers may invalidate it at any time.
     #[error("the session could not be renewed within its TTL of {0:?}")]
     Expired(Duration, #[source] Option<RequestError>),
 }
@@ -55,12 +55,12 @@ pub struct SessionClient {
 }
 
 impl SessionClient {
-    /// Makes a client that adds `parameters`, such as `dc=dc2`, to each request.
+    /// Creates a client that adds `parameters`, such as `dc=dc2`, to each request.
     pub fn new(http: HttpClient, parameters: Vec<String>) -> Self {
         Self { http, parameters }
     }
 
-    /// Creates a session of the agent's node, with the default checks and lock-delay.
+    /// Creates a session on the agent's node, with the default checks and lock-delay.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -74,7 +74,7 @@ impl SessionClient {
         self.create_from(&body, ttl).await
     }
 
-    /// Creates a session from any request body; `ttl` is the TTL that the body names.
+    /// Creates a session from an arbitrary request body. `ttl` must be the TTL given in the body.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -89,7 +89,7 @@ impl SessionClient {
         Ok(Session { id, ttl, created })
     }
 
-    /// Starts the TTL of a session again; `false` if the session has ended.
+    /// Restarts a session's TTL. Returns `false` if the session no longer exists.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -104,7 +104,7 @@ impl SessionClient {
         }
     }
 
-    /// Ends a session, also one that has ended already.
+    /// Destroys a session. Succeeds even if it no longer exists.
     ///
     /// # Errors
     /// [`RequestError`].
@@ -113,10 +113,10 @@ impl SessionClient {
         self.http.put(&path, &Value::Null).await.map(drop)
     }
 
-    /// Renews `session` at every half of its TTL, from its creation on.
+    /// Renews `session` every half TTL, counted from its creation.
     ///
     /// # Errors
-    /// [`SessionLoss`], at the latest one TTL after the last successful renewal was sent.
+    /// [`SessionLoss`], no later than one TTL after the last successful renewal was sent.
     pub async fn keep_alive(&self, session: &Session) -> Result<Infallible, SessionLoss> {
         let (ttl, mut renewed) = (session.ttl, session.created);
         let (mut due, mut failure) = (renewed + ttl / 2, None);
@@ -125,6 +125,8 @@ impl SessionClient {
                 sleep_until(due).await;
                 (clock::now(), self.renew(&session.id).await)
             };
+            // Count from when the last renewal was sent: the servers cannot have restarted the TTL
+            // before then.
             match timeout_at(renewed + ttl, renewal).await {
                 Ok((sent, Ok(true))) => (renewed, due, failure) = (sent, sent + ttl / 2, None),
                 Ok((_, Ok(false))) => return Err(SessionLoss::Ended),

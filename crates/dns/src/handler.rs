@@ -1,4 +1,4 @@
-//! What lies between the engine and the answers: one call for each query.
+//! The interface between the engine and the code that answers: one call per query.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -7,19 +7,19 @@ use crate::config::settings::Settings;
 use crate::upstream::{LookupMiss, UpstreamFacts};
 pub use herald_client::Transport;
 
-/// A query as received; its octets are the first `length` of the buffer.
+/// A received query, which occupies the first `length` bytes of the buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct ReceivedQuery {
-    /// Octets of the query.
+    /// Length of the query.
     pub length: usize,
-    /// How it came.
+    /// The transport that it arrived on.
     pub transport: Transport,
     /// The client's address.
     pub source: SocketAddr,
 }
 
 impl ReceivedQuery {
-    /// Gives the most octets of its answer, for a client whose OPT record says `accepted`.
+    /// Returns the maximum answer size for a client that advertised the EDNS size `accepted`.
     pub(super) fn answer_max(&self, accepted: Option<u16>, settings: &Settings) -> u16 {
         match self.transport {
             Transport::Tcp => u16::MAX,
@@ -28,38 +28,38 @@ impl ReceivedQuery {
     }
 }
 
-/// The facts about a query that the metrics count.
+/// The properties of a query that are recorded in metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QuerySummary {
-    /// The type of its question; none if it was no query with one question.
+    /// The query type, or `None` if the message was not a query with one question.
     pub qtype: Option<u16>,
-    /// Whether the answer is marked as older than what the leader may know.
+    /// Whether the answer is marked as stale.
     pub stale: bool,
-    /// Whether the answer leaves out instances of a service that would be in it but for a limit.
+    /// Whether a limit caused instances to be omitted from the answer.
     pub partial: bool,
-    /// Whether another datacenter has answered, since the service has no eligible instance here.
+    /// Whether another datacenter answered because the service has no eligible local instance.
     pub failed_over: bool,
 }
 
-/// The engine's next step with a query.
+/// What the engine should do next with a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// Send the first octets of the buffer, this many.
+    /// Send this many bytes from the start of the buffer.
     Send(usize),
-    /// Nothing: a response, or too short to be a query.
+    /// Send nothing: the message is a response, or too short to be a query.
     Drop,
-    /// This server's memory cannot answer: hand the query, still whole in the buffer, to the slow
-    /// path.
+    /// Memory cannot answer. Pass the query, still intact in the buffer, to the slow path.
     Slow,
-    /// The recursors answer this name: hand the query to the slow path.
+    /// The name is for the recursors. Pass the query to the slow path.
     Forward,
-    /// A secondary may be asking for the zone or its serial: hand the query to the zone's primary.
+    /// A secondary may be requesting the zone or its serial. Pass the query to the zone's primary.
     Transfer,
-    /// The buffer holds an answer that ends in an alias: hand it to the slow path, which follows that.
+    /// The buffer holds an answer that ends in an alias. Pass it to the slow path, which follows
+    /// the alias.
     Alias {
-        /// Octets of the answer.
+        /// Length of the answer so far.
         octets: u16,
-        /// Most octets that it may grow to.
+        /// Maximum length of the finished answer.
         octets_max: u16,
         /// Whether the query had an OPT record.
         has_edns: bool,
@@ -67,7 +67,7 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Gives the part of `buffer` that the next step takes: the answer so far, or the query.
+    /// Returns the part of `buffer` that the next step needs: the answer so far, or the query.
     pub(super) fn message<'b>(self, received: &ReceivedQuery, buffer: &'b [u8]) -> &'b [u8] {
         let octets = match self {
             Self::Send(octets) => octets,
@@ -79,15 +79,15 @@ impl Reply {
     }
 }
 
-/// Answers queries in place. One value for each worker; it never blocks and, in the steady state,
-/// never allocates.
+/// Answers queries in place. Each worker has its own handler, which never blocks and does not
+/// allocate in the steady state.
 pub trait Handler: Send + 'static {
     /// Answers the query in `buffer[..received.length]` by overwriting it. `buffer` is as long as
     /// the longest possible answer (65,535 octets).
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply;
 
-    /// Answers on the slow path, with the facts that the upstream has given so far. [`Reply::Slow`]
-    /// leaves the query whole in the buffer, and is SERVFAIL unless [`Handler::lacks`] names a miss.
+    /// Answers on the slow path, using the upstream results fetched so far. [`Reply::Slow`] leaves
+    /// the query intact in the buffer, and means SERVFAIL unless [`Handler::lacks`] returns a miss.
     fn handle_knowing(
         &mut self,
         received: &ReceivedQuery,
@@ -97,10 +97,10 @@ pub trait Handler: Send + 'static {
         self.handle(received, buffer)
     }
 
-    /// Answers on the slow path; `None` if there is no answer.
+    /// Answers on the slow path. Returns `None` if there is no answer.
     ///
     /// # Errors
-    /// The upstream must be asked for more than `known` holds.
+    /// [`LookupMiss`] if the answer needs more from the upstream than `results` holds.
     fn attempt(
         &mut self,
         received: &ReceivedQuery,
@@ -114,16 +114,16 @@ pub trait Handler: Send + 'static {
         }
     }
 
-    /// Takes the miss that kept the last query from being answered. By default there is none.
+    /// Takes the miss that prevented the last query from being answered. By default there is none.
     fn lacks(&mut self) -> Option<LookupMiss> {
         None
     }
 
-    /// Summarises the query handled last. By default the summary is empty.
+    /// Returns a summary of the last query. By default it is empty.
     fn asked(&self) -> QuerySummary {
         QuerySummary::default()
     }
 }
 
-/// Makes handlers.
+/// Creates handlers.
 pub(crate) type Handlers<H> = Arc<dyn Fn() -> H + Send + Sync>;

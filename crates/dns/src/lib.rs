@@ -1,9 +1,10 @@
-//! DNS on port 8600: the engine that moves datagrams, and the answers.
+//! The DNS server on port 8600: the engine that moves datagrams, and the code that answers them.
 //!
-//! The hot path of a UDP query, all on one worker thread, without lock, allocation or await:
-//! `socket` binds, `server` receives a batch and hands each query to a [`Handler`], which is
-//! [`Responder`]: `question` decodes, `answer` picks from the catalog's views, `encode` writes into
-//! the same buffer, `server` sends the batch.
+//! The hot path of a UDP query runs on one worker thread and does not lock, allocate or await.
+//! `server` receives a batch from the sockets that `socket` bound, and passes each query to a
+//! [`Handler`], in production a [`Responder`]. `question` decodes it, `answer` selects from the
+//! catalog's views, `encode` writes the response into the same buffer, and `server` sends the
+//! batch.
 
 pub mod answer;
 mod config;

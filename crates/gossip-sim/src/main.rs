@@ -45,7 +45,8 @@ fn main() -> ExitCode {
     ExitCode::from(u8::from(result.is_err()))
 }
 
-/// Counts the living members that a bad network takes out of the answers, with doubts and without.
+/// Counts the live members that a lossy network removes from DNS answers, with and without fast
+/// probing.
 fn loss(count: usize, time: Duration) -> Result<(), String> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
@@ -76,7 +77,7 @@ fn loss(count: usize, time: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// Shows what steady deaths cost a large pool.
+/// Measures the cost of a steady rate of failures in a large pool.
 fn large(count: usize) -> Result<(), String> {
     let (start, minutes) = (clock::monotonic(), 2);
     let attrition = scenarios::attrition(3, count, minutes)?;
@@ -126,7 +127,7 @@ fn properties_and_costs(small: bool) -> ExitCode {
     ExitCode::from(u8::from(failed))
 }
 
-/// Runs a property with each seed and shows a line. Whether it held.
+/// Runs a property with each seed and prints a summary line. Returns whether it held.
 fn try_property((name, property): Property, seeds: std::ops::Range<u64>) -> bool {
     let mut runs = 0_u32;
     let mut total = Run::default();
@@ -158,7 +159,7 @@ fn try_property((name, property): Property, seeds: std::ops::Range<u64>) -> bool
     true
 }
 
-/// All but the first join it within two seconds.
+/// Runs a join storm, in which all other members join the first within two seconds.
 fn storm(count: usize) -> Result<(), String> {
     let start = clock::monotonic();
     let (mut network, took) = scenarios::storm(1, count)?;
@@ -172,7 +173,7 @@ fn storm(count: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// A minute of a pool that has nothing to tell.
+/// Measures one minute of an idle pool.
 fn quiet(network: &mut Network) -> Result<(), String> {
     let minute = Duration::from_secs(60);
     network.traffic = Traffic::default();
@@ -184,7 +185,7 @@ fn quiet(network: &mut Network) -> Result<(), String> {
     network.agrees()
 }
 
-/// What a member costs in a pool of a size as sites have them.
+/// Measures the memory and traffic per member in a pool of typical size.
 fn cost(count: usize) -> Result<(), String> {
     println!();
     let region = Region::new(ALLOCATOR);
@@ -210,7 +211,7 @@ fn cost(count: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Shows what a pool has cost, for each member and second.
+/// Prints a pool's cost per member and second.
 fn show(count: usize, time: Duration, traffic: Traffic, elapsed: Duration) {
     #[expect(clippy::cast_precision_loss, reason = "figures for people")]
     let each = |total: u64| total as f64 / count as f64 / time.as_secs_f64();

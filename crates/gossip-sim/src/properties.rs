@@ -1,4 +1,5 @@
-//! What must hold of a pool, whatever the network does; each from a seed that a failure names.
+//! Properties that must hold for a pool whatever the network does. Each run derives from a seed,
+//! which a failure prints.
 
 use std::time::Duration;
 
@@ -8,23 +9,23 @@ use herald_gossip::swim::{Bounds, Config};
 
 use super::network::{CALM, Conditions, Network};
 
-/// Time after the end of all faults within which everybody takes everybody for alive: some attempts
-/// to reach failed members, of which each pool makes about one every 30 s, and a refutation.
+/// Time allowed for all members to see each other alive after the last fault. It covers several
+/// reconnect attempts, about one every 30 s per pool, and a refutation.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(600);
 
-/// Time for a pool to come together at first.
+/// Time allowed for a new pool to converge.
 const JOIN: Duration = Duration::from_secs(120);
 
 const STEP: Duration = Duration::from_millis(500);
 
-/// What a run says of itself.
+/// The measurements of one run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Run {
     /// Time until the property held.
     pub(crate) took: Duration,
-    /// How long it might have taken.
+    /// The time that was allowed.
     pub(crate) bound: Duration,
-    /// Members that were taken for dead though they ran and could be reached.
+    /// Members declared dead although they were running and reachable.
     pub(crate) false_deaths: u64,
     /// Accusations that were refuted.
     pub(crate) refutations: u64,
@@ -41,17 +42,17 @@ impl Run {
     }
 }
 
-/// A property: what it is called, and how it is tried with a seed.
+/// A property's name, and the function that checks it for one seed.
 pub(crate) type Property = (&'static str, fn(u64) -> Result<Run, String>);
 
-/// All of them.
+/// All properties.
 pub(crate) const ALL: [Property; 3] = [
     ("all who live see each other alive after faults", recovery),
     ("a dead member is detected by all in time", detection),
     ("a third dying takes no survivor along", survival),
 ];
 
-/// A pool of `count` that has come together.
+/// Builds a converged pool of `count` members.
 pub(crate) fn pool(seed: u64, config: Config, count: usize) -> Result<Network, String> {
     let mut network = Network::new(seed, config, count, 60);
     for who in 1..count {
@@ -63,8 +64,8 @@ pub(crate) fn pool(seed: u64, config: Config, count: usize) -> Result<Network, S
     Ok(network)
 }
 
-/// Loss, repetition, cuts, pauses, kills and restarts for a while; then all who live must see each
-/// other alive, and nobody else.
+/// Injects loss, duplication, partitions, pauses, kills and restarts. Afterwards each running
+/// member must see exactly the running members as alive.
 fn recovery(seed: u64) -> Result<Run, String> {
     let count = 3 + usize::try_from(seed % 12).expect("below 12");
     let mut network = pool(seed, Config::lan(), count)?;
@@ -81,10 +82,10 @@ fn recovery(seed: u64) -> Result<Run, String> {
     }
     network.conditions = CALM;
     network.heal();
-    // A pause is a fault as well: the longest may have begun just now.
+    // A pause is a fault too, and the longest one may have only just started.
     network.run_for(LONGEST_PAUSE);
     let took = network.run_until(RECOVERY, STEP, Network::agrees)?;
-    // And it stays so.
+    // The pool must stay converged.
     network.run_for(Duration::from_secs(20));
     network.agrees()?;
     Ok(Run::new(&network, took, RECOVERY))
@@ -97,14 +98,14 @@ fn fault(network: &mut Network) {
     match network.random.random_range(0..6) {
         0 => network.heal(),
         1 => network.cut(one, other),
-        // Nobody hears one any more, or one hears nobody.
+        // Drop everything from one member, or everything to it.
         2 => (0..network.len()).for_each(|index| network.cut(one, index)),
         3 => (0..network.len()).for_each(|index| network.cut(index, one)),
         4 => {
             let time = network.random_time(LONGEST_PAUSE);
             network.pause(one, time);
         }
-        // Somebody must be left to join.
+        // Leave at least one member running to rejoin through.
         _ if one != other => {
             network.kill(one);
             if network.random.random() {
@@ -117,9 +118,9 @@ fn fault(network: &mut Network) {
     }
 }
 
-/// Time within which a death is known to all: until its turn in somebody's round of probes, which
-/// may have passed just now; that probe; the suspicion, which nobody may confirm in time; and until
-/// the word has gone round, on a quiet network.
+/// Returns the time within which every member detects a death on a calm network. It is the sum of
+/// the wait for a probe, which may just have been missed, the probe itself, an unconfirmed
+/// suspicion, and dissemination.
 pub(crate) fn detection_bound(config: &Config, nodes: usize) -> Duration {
     let others = u32::try_from(nodes - 1).expect("a small pool");
     let rounds = config.probe_interval * (2 * others);
@@ -127,7 +128,7 @@ pub(crate) fn detection_bound(config: &Config, nodes: usize) -> Duration {
     rounds + config.probe_interval + Bounds::new(config, nodes).most + told
 }
 
-/// One member dies; all others must know in time, and nobody else may die.
+/// Kills one member. All others must detect it in time, and no other member may be declared dead.
 fn detection(seed: u64) -> Result<Run, String> {
     let count = 2 + usize::try_from(seed % 19).expect("below 19");
     let config = Config::lan();
@@ -144,7 +145,7 @@ fn detection(seed: u64) -> Result<Run, String> {
     Ok(Run::new(&network, took, bound))
 }
 
-/// A third of a pool dies at once, with some loss; no survivor may be dead in the end.
+/// Kills a third of the pool at once, with some packet loss. No survivor may end up dead.
 fn survival(seed: u64) -> Result<Run, String> {
     let count = 20 + usize::try_from(seed % 30).expect("below 30");
     let config = Config::lan();

@@ -1,4 +1,4 @@
-//! Pools with three servers: on a bad network, and while members die one after the other.
+//! Scenarios for pools with three servers: a lossy network, and a steady rate of failures.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use super::network::{Conditions, META_OCTETS, Network, SERVERS, Traffic, name_of
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A fifth of all packets is lost; each of the others takes up to 100 ms.
+/// Loses a fifth of all packets and delays the rest by up to 100 ms.
 const LOSSY: Conditions = Conditions {
     loss: 0.2,
     repeated: 0.0,
     delay: (Duration::from_micros(100), Duration::from_millis(100)),
 };
 
-/// Runs a pool on the bad network for `time`. Without `witnesses` only gossip takes members out.
+/// Runs a pool on the lossy network for `time`. Without fast probing, only gossip removes members.
 pub(crate) fn lossy(seed: u64, count: usize, time: Duration, witnesses: bool) -> Network {
     let mut network = Network::settled(seed, Config::lan(), count, META_OCTETS);
     network.conditions = LOSSY;
@@ -28,7 +28,7 @@ pub(crate) fn lossy(seed: u64, count: usize, time: Duration, witnesses: bool) ->
     network
 }
 
-/// Doubts each living client in turn, for no reason. Returns how long each doubt lasted.
+/// Wrongly marks each live client unreachable in turn. Returns how long each mark lasted.
 pub(crate) fn wrong_doubts(network: &mut Network) -> Result<Vec<Duration>, String> {
     for client in SERVERS..network.len() {
         let (node, reachable) = (name_of(client), false);
@@ -41,20 +41,21 @@ pub(crate) fn wrong_doubts(network: &mut Network) -> Result<Vec<Duration>, Strin
     Ok(std::mem::take(&mut network.doubts.ended))
 }
 
-/// What members that vanish cost a pool.
+/// The measurements of the attrition scenario.
 pub(crate) struct Attrition {
-    /// While they vanished.
+    /// The traffic while members were failing.
     pub(crate) traffic: Traffic,
-    /// For each of them, the time until it was doubted.
+    /// For each failed member, the time until it was marked unreachable.
     pub(crate) doubted_after: Vec<Duration>,
-    /// For each of them, the time until the last member took it for dead.
+    /// For each failed member, the time until the last peer declared it dead.
     pub(crate) known_after: Vec<Duration>,
 }
 
-/// Lets 1 % of `count` members vanish in each minute, evenly spread; then waits until all know.
+/// Kills 1 % of `count` members per minute at even intervals, then waits until all deaths are
+/// detected.
 ///
 /// # Errors
-/// A survivor was doubted or taken for dead, or a death stays unknown.
+/// A survivor was marked unreachable or declared dead, or a death went undetected.
 pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attrition, String> {
     let mut network = Network::settled(seed, Config::lan(), count, META_OCTETS);
     network.appoint_witnesses();
@@ -87,7 +88,8 @@ pub(crate) fn attrition(seed: u64, count: usize, minutes: u32) -> Result<Attriti
     })
 }
 
-/// Lets all members join the first within two seconds. Returns the pool once all know all, and when.
+/// Joins all members to the first within two seconds. Returns the converged pool and the time it
+/// took.
 pub(crate) fn storm(seed: u64, count: usize) -> Result<(Network, Duration), String> {
     let mut network = Network::new(seed, Config::lan(), count, META_OCTETS);
     for who in 1..count {

@@ -1,10 +1,10 @@
-//! The properties and scenarios, at sizes that a debug build has time for.
+//! Runs the properties and scenarios at sizes that suit a debug build.
 
 use std::time::Duration;
 
 use crate::{properties, scenarios};
 
-/// Tries a property with as many seeds as a debug build has time for.
+/// Checks the property with index `number` for the first `seeds` seeds.
 fn holds(number: usize, seeds: u64) {
     let (name, property) = properties::ALL[number];
     for seed in 0..seeds {

@@ -1,5 +1,5 @@
 //! Output of the protocol layers: packets to send, streams to open, and notices for the agent.
-//! Filled by [`super::serf::Serf::handle`], carried out by the pool's driver.
+//! [`super::serf::Serf::handle`] produces it, and the pool's driver executes it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,30 +7,30 @@ use std::time::Duration;
 use super::node::Name;
 use super::notice::Notice;
 
-/// Time since the pool started; the layers know no other.
+/// Time since the pool started. This is the only clock that the protocol layers see.
 pub type Time = Duration;
 
 /// A request to open a stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Ping `node` over a stream, because packets to it seem to get lost. The answer comes back as
-    /// `swim::Input::StreamAck` with the same sequence, a refusal of the host as `StreamRefused`; no
-    /// answer is no input.
+    /// Ping `node` over TCP, because UDP packets to it seem to be lost. An ack comes back as
+    /// `swim::Input::StreamAck` with the same sequence number, and a refused connection as
+    /// `StreamRefused`. A timeout produces no input.
     Ping {
-        /// Where it is.
+        /// The target's address.
         to: SocketAddr,
-        /// Its name.
+        /// The target's name.
         node: Name,
-        /// Of the ping.
+        /// The sequence number of the ping.
         sequence: u32,
-        /// When the answer is worth nothing any more.
+        /// The time after which an ack is useless.
         deadline: Time,
     },
-    /// Exchange state with `to`. Both states come back as `serf::Input::Exchanged`.
+    /// Run a push/pull state exchange with `to`. The result comes back as `serf::Input::Exchanged`.
     Exchange {
-        /// Where it is.
+        /// The peer's address.
         to: SocketAddr,
-        /// Whether this is a join: of a member that had failed, to bring it back.
+        /// Whether this is a join, used to reconnect a failed member.
         join: bool,
     },
 }
@@ -51,18 +51,18 @@ pub struct Actions {
     packets: Vec<Packet>,
     /// Streams to open.
     pub requests: Vec<Request>,
-    /// What to tell the rest of the agent, in order.
+    /// Notices for the rest of the agent, in order.
     pub notices: Vec<Notice>,
 }
 
 impl Actions {
-    /// Nothing to do.
+    /// Creates an empty set of actions.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a packet whose payload `write` appends to the buffer that it is given. `checksum` where
-    /// the receiver is known to understand one: memberlist does from protocol 5 on.
+    /// Queues a packet whose payload `write` appends to the given buffer. Set `checksum` if the
+    /// receiver is known to support checksums, as memberlist does from protocol version 5.
     pub fn send(&mut self, to: SocketAddr, checksum: bool, write: impl FnOnce(&mut Vec<u8>)) {
         let start = self.octets.len();
         write(&mut self.octets);
@@ -74,7 +74,7 @@ impl Actions {
         });
     }
 
-    /// Packets to send, in order: where to, whether with a checksum, and the payload.
+    /// Iterates over the queued packets in order, as destination, checksum flag and payload.
     pub fn packets(&self) -> impl Iterator<Item = (SocketAddr, bool, &[u8])> {
         self.packets.iter().map(|packet| {
             let payload = self.octets.get(packet.range.clone()).unwrap_or_default();
@@ -82,7 +82,7 @@ impl Actions {
         })
     }
 
-    /// Forgets everything, keeps the buffers.
+    /// Removes all actions but retains the allocations.
     pub fn clear(&mut self) {
         self.octets.clear();
         self.packets.clear();

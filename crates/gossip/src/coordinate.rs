@@ -1,9 +1,9 @@
-//! Network coordinates: how far apart two nodes are, without ever asking (Vivaldi, with heights,
-//! adjustments and a pull towards the origin, as serf computes them).
+//! Network coordinates, which estimate the round-trip time between two nodes without measuring it
+//! (Vivaldi with height, adjustment and gravity, as in serf).
 //!
-//! [`Locator`] moves this node's coordinate with every round trip to another whose coordinate came
-//! with the answer. Pure: the random direction in which two nodes at one place part follows from a
-//! seed.
+//! [`Locator`] updates this node's coordinate after each ping whose ack carries the peer's
+//! coordinate. It is deterministic: the random direction that separates two coincident nodes is
+//! derived from a seed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,34 +16,34 @@ use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
 use super::node::Name;
 pub use herald_types::Coordinate;
 
-/// Dimensions of the space.
+/// Number of dimensions of a coordinate.
 pub const DIMENSIONS: usize = Coordinate::DIMENSIONS;
 
-/// Version octet before a coordinate in an answer to a ping.
+/// The version byte that precedes the coordinate in an ack.
 const VERSION: u8 = 1;
-/// A round trip that takes longer says nothing about the distance.
+/// Longer round trips are discarded because they say nothing about distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_secs(10);
-/// The error where nothing is known.
+/// The error estimate of a node with no measurements.
 const ERROR_MAX: f64 = 1.5;
-/// How much of a new error is taken over, at most.
+/// Maximum weight of a new sample in the error estimate.
 const ERROR_WEIGHT: f64 = 0.25;
-/// How much of a force is followed, at most.
+/// Maximum fraction of the spring force that one sample applies.
 const FORCE_WEIGHT: f64 = 0.25;
-/// Samples that the adjustment is made of.
+/// Number of samples that the adjustment averages.
 const ADJUSTMENT_SAMPLES: usize = 20;
-/// Round trips to one node whose median counts.
+/// Number of round trips per peer in the median filter.
 const FILTER_SAMPLES: usize = 3;
-/// The smallest height, in seconds.
+/// Minimum height in seconds.
 const HEIGHT_MIN: f64 = 1e-5;
-/// Distance from the origin, in seconds, at which the pull towards it is 1 s strong.
+/// Distance from the origin, in seconds, at which gravity has a force of 1 s.
 const GRAVITY_DISTANCE: f64 = 150.0;
-/// Seconds below which a distance is none.
+/// Distances below this many seconds count as zero.
 const ZERO: f64 = 1e-6;
 
-/// A round trip has no effect.
+/// A round-trip sample was discarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LocateError {
-    /// A number of the other coordinate is infinite or none at all.
+    /// The peer's coordinate has an infinite or NaN component.
     #[error("coordinate is not made of finite numbers")]
     Coordinate,
     /// The round trip took too long.
@@ -51,25 +51,25 @@ pub enum LocateError {
     RoundTrip(Duration),
 }
 
-/// The payload of an answer to a ping holds no coordinate.
+/// An ack's payload does not contain a coordinate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
-    /// It is empty or of another version.
+    /// The payload is empty or has an unsupported version.
     #[error("payload has another version than {VERSION}")]
     Version,
-    /// It is cut or made of something else.
+    /// The payload is truncated or malformed.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The space has other dimensions.
+    /// The coordinate has the wrong number of dimensions.
     #[error("coordinate has {0} dimensions, not {DIMENSIONS}")]
     Dimensions(usize),
 }
 
-/// Reads the sender's coordinate from the payload of an ack. Its numbers may still be none
-/// ([`Coordinate::is_valid`]).
+/// Decodes the sender's coordinate from an ack's payload. It may still have non-finite components
+/// (see [`Coordinate::is_valid`]).
 ///
 /// # Errors
-/// It holds none.
+/// The payload does not contain a coordinate.
 pub fn read_payload(payload: &[u8]) -> Result<Coordinate, PayloadError> {
     let (version, map) = payload.split_first().ok_or(PayloadError::Version)?;
     if *version != VERSION {
@@ -102,7 +102,7 @@ fn read_vector(reader: &mut Reader<'_>) -> Result<[f64; DIMENSIONS], PayloadErro
     Ok(vector)
 }
 
-/// Appends what an answer to a ping carries, if `coordinate` is that of this node.
+/// Appends the ack payload that carries this node's `coordinate`.
 pub fn write_payload(coordinate: &Coordinate, out: &mut Vec<u8>) {
     out.push(VERSION);
     let mut writer = Writer::old(out);
@@ -122,12 +122,12 @@ struct PeerSamples {
     coordinate: Coordinate,
     /// The last round trips in seconds, oldest first.
     round_trips: [f64; FILTER_SAMPLES],
-    /// How many of them there are.
+    /// Number of valid entries in `round_trips`.
     count: usize,
 }
 
 impl PeerSamples {
-    /// Takes a round trip: the median of the last ones.
+    /// Records a round trip and returns the median of the most recent ones.
     fn median(&mut self, seconds: f64) -> f64 {
         if self.count == FILTER_SAMPLES {
             self.round_trips.rotate_left(1);
@@ -142,13 +142,13 @@ impl PeerSamples {
     }
 }
 
-/// Finds out where this node is.
+/// Maintains this node's Vivaldi coordinate.
 #[derive(Debug)]
 pub struct Locator {
     own: Coordinate,
-    /// How far off the estimates were of late, in seconds.
+    /// Recent differences between measured and estimated round trips, in seconds.
     samples: [f64; ADJUSTMENT_SAMPLES],
-    /// Which of them is replaced next.
+    /// Index of the next sample to overwrite.
     next: usize,
     known: BTreeMap<Name, PeerSamples>,
     resets: u64,
@@ -156,7 +156,7 @@ pub struct Locator {
 }
 
 impl Locator {
-    /// A node that has measured nothing yet.
+    /// Creates the state of a node with no measurements.
     pub fn new(seed: u64) -> Self {
         Self {
             own: Coordinate::START,
@@ -168,31 +168,31 @@ impl Locator {
         }
     }
 
-    /// This node's coordinate.
+    /// Returns this node's coordinate.
     pub fn own(&self) -> Coordinate {
         self.own
     }
 
-    /// The coordinate that `node` sent last.
+    /// Returns the coordinate that `node` last sent.
     pub fn of(&self, node: &str) -> Option<Coordinate> {
         self.known.get(node).map(|known| known.coordinate)
     }
 
-    /// How often the coordinate had become meaningless, and was started over.
+    /// Returns how often the coordinate became invalid and was reset.
     pub fn resets(&self) -> u64 {
         self.resets
     }
 
-    /// Forgets a node. Those that are measured again and again are kept: the caller forgets each
-    /// that is no member any more.
+    /// Removes the samples of `node`. They never expire, so the caller must do this for each node
+    /// that stops being a member.
     pub fn forget(&mut self, node: &str) {
         self.known.remove(node);
     }
 
-    /// Takes a round trip to `node`, which says that it is at `other`.
+    /// Updates the coordinate from a round trip to `node`, which reported the coordinate `other`.
     ///
     /// # Errors
-    /// The measurement makes no sense; nothing was changed.
+    /// The sample is implausible. Nothing was changed.
     pub fn measure(
         &mut self,
         node: &Name,
@@ -215,6 +215,7 @@ impl Locator {
         self.approach(&other, seconds);
         self.adjust(&other, seconds);
         self.fall();
+        // Finite but huge inputs can overflow to infinity or NaN.
         if !self.own.is_valid() {
             self.own = Coordinate::START;
             self.samples = [0.0; ADJUSTMENT_SAMPLES];
@@ -223,7 +224,7 @@ impl Locator {
         Ok(())
     }
 
-    /// Moves as if a spring as long as the round trip stood between the two.
+    /// Moves the coordinate as if a spring with the length of the round trip joined the two nodes.
     fn approach(&mut self, other: &Coordinate, seconds: f64) {
         let distance = distance(&self.own, other);
         let seconds = seconds.max(ZERO);
@@ -234,7 +235,7 @@ impl Locator {
         self.push(FORCE_WEIGHT * weight * (seconds - distance), other);
     }
 
-    /// Corrects for what no place in the space can express.
+    /// Updates the adjustment, which corrects for latency that the Euclidean model cannot express.
     fn adjust(&mut self, other: &Coordinate, seconds: f64) {
         self.samples[self.next] = seconds - raw_distance(&self.own, other);
         self.next = (self.next + 1) % ADJUSTMENT_SAMPLES;
@@ -244,7 +245,7 @@ impl Locator {
         self.own.adjustment = sum / twice;
     }
 
-    /// Falls towards the origin, so that all nodes together do not drift away.
+    /// Pulls the coordinate towards the origin, so that the pool as a whole does not drift.
     fn fall(&mut self) {
         let origin = Coordinate::START;
         let force = -(distance(&origin, &self.own) / GRAVITY_DISTANCE).powi(2);
@@ -263,8 +264,8 @@ impl Locator {
         }
     }
 
-    /// The direction from `other` to here, one long, and how far it is; random, and no way at
-    /// all, where both are at one place.
+    /// Returns the unit vector from `other` to this node and the distance between them. If they
+    /// coincide, returns a random direction and zero.
     fn direction_from(&mut self, other: &Coordinate) -> ([f64; DIMENSIONS], f64) {
         let direction = difference(&self.own, other);
         let apart = length(&direction);
@@ -295,8 +296,8 @@ fn raw_distance(one: &Coordinate, other: &Coordinate) -> f64 {
     length(&difference(one, other)) + one.height + other.height
 }
 
-/// Distance in seconds; [`Coordinate::distance`] without its bounds, so that numbers that are
-/// none show.
+/// Distance in seconds. Like [`Coordinate::distance`], but unclamped so that non-finite values
+/// propagate.
 fn distance(one: &Coordinate, other: &Coordinate) -> f64 {
     let raw = raw_distance(one, other);
     let adjusted = raw + one.adjustment + other.adjustment;
@@ -428,7 +429,7 @@ mod tests {
         assert_ne!(run(3), run(4));
     }
 
-    /// Round trips between nodes of two sites 40 ms apart, each node with a link of its own.
+    /// Models two sites 40 ms apart, in which each node has its own access latency.
     fn round_trip(one: usize, other: usize) -> Duration {
         let site = if one % 2 == other % 2 { 2_000 } else { 40_000 };
         let links = 100 * (one + other);

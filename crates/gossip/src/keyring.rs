@@ -1,8 +1,9 @@
-//! Keys of a pool: the first encrypts, any decrypts. They are changed in three steps over the whole
-//! pool: the new one is installed everywhere, then used, then the old one removed.
+//! The encryption keys of a pool: the primary key encrypts, and any key decrypts. Rotation takes
+//! three pool-wide steps: install the new key, use it, then remove the old one.
 //!
-//! A [`Keyring`] is a value: each change makes another, and what fails changes nothing. The file is
-//! a JSON array of keys in base64, the primary first, as serf keeps it, for its owner only.
+//! A [`Keyring`] is immutable: each change returns a new one, so a failure changes nothing. The
+//! file has serf's format, a JSON array of base64 keys with the primary first, and only its owner
+//! can read it.
 
 use std::ffi::OsString;
 use std::fs;
@@ -14,36 +15,36 @@ use std::str::FromStr;
 
 use data_encoding::BASE64;
 
-/// Keys of a keyring at most. A packet that no key decrypts costs one attempt with each.
+/// Maximum number of keys. An undecryptable packet costs one attempt per key.
 pub const KEYS_MAX: usize = 64;
 
-/// Octets of a keyring file at most: [`KEYS_MAX`] of the longest keys, and much white space.
+/// Maximum size of a keyring file: [`KEYS_MAX`] of the longest keys plus ample whitespace.
 const FILE_OCTETS_MAX: u64 = 16 << 10;
 
-/// A key of AES-128, -192 or -256. Its debug form does not show it.
+/// An AES-128, AES-192 or AES-256 key. The `Debug` output hides it.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 #[debug("Key({} octets)", _0.len())]
 pub struct Key(Box<[u8]>);
 
-/// The octets or the text are no key; nothing was changed.
+/// The input is not a valid key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// Not base64.
     #[error("key is not base64 text")]
     Base64,
-    /// Not as long as a key.
+    /// The key has the wrong length.
     #[error("key has {octets} octets, it must have 16, 24 or 32")]
     Length {
-        /// Octets that it has.
+        /// Actual length in bytes.
         octets: usize,
     },
 }
 
 impl Key {
-    /// A key from its octets.
+    /// Creates a key from raw bytes.
     ///
     /// # Errors
-    /// There are not 16, 24 or 32.
+    /// The length is not 16, 24 or 32.
     pub fn new(octets: &[u8]) -> Result<Self, KeyError> {
         match octets.len() {
             16 | 24 | 32 => Ok(Self(octets.into())),
@@ -51,12 +52,12 @@ impl Key {
         }
     }
 
-    /// Its octets.
+    /// Returns the raw key.
     pub fn octets(&self) -> &[u8] {
         &self.0
     }
 
-    /// Its octets in base64, as files, commands and peers have it.
+    /// Returns the key in base64, the form used in files, in commands and between peers.
     pub fn to_base64(&self) -> String {
         BASE64.encode(&self.0)
     }
@@ -65,7 +66,7 @@ impl Key {
 impl FromStr for Key {
     type Err = KeyError;
 
-    /// Reads base64.
+    /// Parses a base64 key.
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let octets = BASE64
             .decode(text.as_bytes())
@@ -74,45 +75,45 @@ impl FromStr for Key {
     }
 }
 
-/// Why a keyring stays as it is; the first two texts are those that peers send.
+/// A keyring change was rejected. The first two messages match those that peers send.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyringError {
     /// The key to use is not installed.
     #[error("requested key is not in the keyring")]
     Unknown,
-    /// The key in use cannot go.
+    /// The primary key cannot be removed.
     #[error("removing the primary key is not allowed")]
     Primary,
-    /// There are as many keys as there may be.
+    /// The keyring has the maximum number of keys.
     #[error("keyring has {KEYS_MAX} keys already, remove one first")]
     Full,
 }
 
-/// The keys of a pool, never none. An immutable value: each change makes another.
+/// The non-empty set of keys of a pool. Immutable: each change returns a new keyring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring {
-    /// All keys, the primary first, none twice.
+    /// All keys, primary first, without duplicates.
     keys: Vec<Key>,
 }
 
 impl Keyring {
-    /// A keyring whose only key is `primary`.
+    /// Creates a keyring whose only key is `primary`.
     pub fn new(primary: Key) -> Self {
         let keys = vec![primary];
         Self { keys }
     }
 
-    /// The key that encrypts.
+    /// Returns the key used for encryption.
     pub fn primary(&self) -> &Key {
         &self.keys[0]
     }
 
-    /// All keys, the primary first.
+    /// Returns all keys, primary first.
     pub fn keys(&self) -> &[Key] {
         &self.keys
     }
 
-    /// With `key` as the last one; the same if it is there already.
+    /// Returns a keyring with `key` appended, unless it is already installed.
     ///
     /// # Errors
     /// There are [`KEYS_MAX`] already.
@@ -128,7 +129,7 @@ impl Keyring {
         Ok(keyring)
     }
 
-    /// With `key` as the primary; the others keep their order.
+    /// Returns a keyring with `key` as the primary. The other keys keep their order.
     ///
     /// # Errors
     /// It is not installed.
@@ -142,7 +143,7 @@ impl Keyring {
         })
     }
 
-    /// Without `key`; the same if it is not installed.
+    /// Returns a keyring without `key`, which need not be installed.
     ///
     /// # Errors
     /// It is the primary.
@@ -162,6 +163,7 @@ impl Keyring {
     pub fn load(path: &Path) -> Result<Self, LoadError> {
         let mut text = String::new();
         let file = File::open(path).map_err(LoadError::Read)?;
+        // Allow one extra byte to tell a file at the limit from one beyond it.
         let mut file = file.take(FILE_OCTETS_MAX + 1);
         file.read_to_string(&mut text).map_err(LoadError::Read)?;
         if file.limit() == 0 {
@@ -181,13 +183,12 @@ impl Keyring {
         keyring.ok_or(LoadError::Empty)
     }
 
-    /// Writes a keyring file that only its owner may read: beside the old one, which it then
-    /// replaces, so that at each moment the one or the other is there as a whole. This blocks; two
-    /// must not write to one `path` at one time.
+    /// Atomically replaces the keyring file, which only its owner may read. This blocks, and must
+    /// not run concurrently for the same `path`.
     ///
     /// # Errors
-    /// The file could not be written; the old one is as it was, or the new one is there but may be
-    /// lost if power fails.
+    /// The file could not be written. Either the old file is intact, or the new one is in place but
+    /// may not survive a power failure.
     pub fn save(&self, path: &Path) -> Result<(), SaveError> {
         let failed = |source| SaveError {
             path: path.to_owned(),
@@ -198,7 +199,7 @@ impl Keyring {
         let temporary = PathBuf::from(name);
         let texts: Vec<String> = self.keys.iter().map(Key::to_base64).collect();
         let text = serde_json::to_vec_pretty(&texts).map_err(|error| failed(error.into()))?;
-        // What a crash has left may have another mode.
+        // A temporary file left by a crash may have different permissions.
         match fs::remove_file(&temporary) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
@@ -211,41 +212,41 @@ impl Keyring {
     }
 }
 
-/// Why a keyring file was not read.
+/// A keyring file could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// The file cannot be read.
     #[error("the keyring file cannot be read")]
     Read(#[source] io::Error),
-    /// The file is far too long.
+    /// The file exceeds the size limit.
     #[error("the keyring file is longer than {FILE_OCTETS_MAX} octets")]
     Long,
-    /// It is no JSON array of texts.
+    /// The file is not a JSON array of strings.
     #[error("the keyring file is no JSON array of keys in base64")]
     Json(#[source] serde_json::Error),
-    /// One of its texts is no key.
+    /// An entry is not a valid key.
     #[error("key {number} of the keyring file is no key")]
     Key {
-        /// Which one, from 1.
+        /// The entry's position, starting at 1.
         number: usize,
         /// What is wrong with it.
         source: KeyError,
     },
-    /// It has more keys than a keyring may have.
+    /// The file has too many keys.
     #[error("the keyring file has more than {KEYS_MAX} keys")]
     Many,
-    /// It has no key.
+    /// The file has no keys.
     #[error("the keyring file has no key")]
     Empty,
 }
 
-/// A keyring file was not written.
+/// A keyring file could not be saved.
 #[derive(Debug, thiserror::Error)]
 #[error("keyring file {} cannot be written", path.display())]
 pub struct SaveError {
     /// The file.
     pub path: PathBuf,
-    /// Why.
+    /// The underlying error.
     pub source: io::Error,
 }
 
@@ -259,7 +260,7 @@ fn write_new(path: &Path, text: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// The new name is in the directory, which is written on its own.
+/// Syncs the parent directory of `path`, which makes a rename durable.
 fn sync_directory(path: &Path) -> io::Result<()> {
     let directory = match path.parent() {
         Some(directory) if directory != Path::new("") => directory,
@@ -284,7 +285,7 @@ mod tests {
         keyring.install(key(3)).unwrap()
     }
 
-    /// A directory of this test alone, which goes with it.
+    /// A temporary directory that is removed on drop.
     struct Directory(PathBuf);
 
     impl Directory {

@@ -1,13 +1,15 @@
-//! Membership: joins, leaves, failures and messages between members, on 8301 (the agents of a
-//! datacenter) and 8302 (the servers of all of them), wire-compatible with memberlist and serf.
+//! Gossip membership: joins, leaves, failure detection and messages between members. Runs on port
+//! 8301 (LAN, the agents of a datacenter) and 8302 (WAN, the servers of all datacenters), and is
+//! wire-compatible with memberlist and serf.
 //!
-//! Two layers, both without I/O, clock or randomness of their own: [`swim`] detects failures (SWIM
-//! with the Lifeguard extensions), [`serf`] stands on it with tags, ordered intents, events and
-//! queries. [`wire`] reads and writes their messages; [`transport`] owns sockets; [`pool`] drives
-//! them all from one task and is what other parts hold; `snapshot` keeps the members for a restart.
+//! The protocol has two layers, neither with its own I/O, clock or randomness. [`swim`] detects
+//! failures (SWIM with the Lifeguard extensions), and [`serf`] adds tags, ordered intents, events
+//! and queries on top. [`wire`] encodes and decodes their messages, and [`transport`] owns the
+//! sockets. [`pool`] drives all of them from one task and is the handle that other components use.
+//! `snapshot` persists the members across restarts.
 //!
-//! **Invariant**: one task alone changes the state of a pool and reads its packets; streams have
-//! tasks of their own, which hand it whole messages. No task holds a lock while waiting.
+//! **Invariant**: a single task changes the state of a pool and reads its packets. Streams run in
+//! separate tasks, which pass it complete messages. No task holds a lock while waiting.
 
 pub mod actions;
 pub mod admission;

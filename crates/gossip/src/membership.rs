@@ -2,18 +2,18 @@
 
 use super::pool::Pool;
 
-/// Prefix of the LAN user events that users send to all agents; the user's name for the event follows.
+/// Name prefix of user events broadcast in the LAN pool. The user's event name follows.
 pub const EVENT_PREFIX: &str = "consul:event:";
 
-/// Name of the user event by which the server that leads tells its datacenter of an election. The
-/// payload is the name of its node.
+/// Name of the user event with which a newly elected leader announces itself to its datacenter. The
+/// payload is its node name.
 pub const NEW_LEADER_EVENT: &str = "consul:new-leader";
 
-/// The pools that this agent is in. Clones share them.
+/// The gossip pools that this agent belongs to. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Membership {
     /// The agents of its datacenter.
     pub lan: Pool,
-    /// The servers of all datacenters; `None` for a client agent, or where it is off.
+    /// The servers of all datacenters. `None` on a client agent or if WAN gossip is disabled.
     pub wan: Option<Pool>,
 }

@@ -1,4 +1,4 @@
-//! Name, tags and state of a node, which all layers of a pool speak of.
+//! A node's name, tags and state, shared by all gossip layers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,16 +9,16 @@ pub type Name = Arc<str>;
 /// Tags of a member.
 pub type Tags = BTreeMap<String, String>;
 
-/// State of a node as this one sees it; the numbers are those of the wire.
+/// The SWIM state of a node as seen locally. The discriminants are the wire values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::FromRepr)]
 #[repr(u8)]
 pub enum State {
-    /// It answers, or no node says otherwise.
+    /// The node responds, or nobody has reported otherwise.
     Alive = 0,
-    /// It has failed a probe.
+    /// The node has failed a probe.
     Suspect = 1,
-    /// It has not refuted a suspicion in time.
+    /// The node did not refute a suspicion in time.
     Dead = 2,
-    /// Has said itself that it goes.
+    /// The node announced its own departure.
     Left = 3,
 }

@@ -1,4 +1,4 @@
-//! Notices that the protocol layers give to the rest of the agent.
+//! Notifications from the protocol layers to the rest of the agent.
 
 use std::net::SocketAddr;
 
@@ -12,101 +12,101 @@ pub type LamportTime = u64;
 /// A notice for the rest of the agent.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Notice {
-    /// A member changed; what it is now, or was if it is forgotten.
+    /// A member changed. Carries its new state, or its last state if it was reaped.
     Member(Change, Member),
-    /// This node, a witness, has found out whether a member is reachable.
+    /// The fast prober has determined whether a member is reachable.
     Verdict(Verdict),
     /// A user event has arrived.
     Event(UserEvent),
-    /// A member asks for a key operation: answer with
+    /// A member requests a keyring operation. Respond with
     /// [`Input::AnswerKeys`](super::serf::Input::AnswerKeys).
     Keys {
-        /// The name that the sender gives.
+        /// The sender's self-reported name.
         by: Box<str>,
-        /// The query to answer.
+        /// The query to respond to.
         query: QueryId,
-        /// What to do.
+        /// The requested operation.
         operation: KeyOperation,
     },
-    /// A query of this node has got an answer.
+    /// A query sent by this node received a response.
     Answer {
-        /// What [`Input::Query`](super::serf::Input::Query) gave.
+        /// The ID of the query started with [`Input::Query`](super::serf::Input::Query).
         query: QueryId,
-        /// The node that answered.
+        /// The responding node.
         from: Name,
         /// `None` is an acknowledgement.
         payload: Option<Vec<u8>>,
     },
-    /// The time for answers to a query of this node is over.
+    /// A query sent by this node has reached its deadline.
     QueryOver(QueryId),
-    /// The leave has spread: the agent may stop.
+    /// The leave has propagated, so the agent may stop.
     LeftPool,
-    /// The admission refused a node (counted and logged by the driver).
+    /// The admission rules rejected a node. The driver counts and logs this.
     Refused {
-        /// Its name.
+        /// The node's name.
         node: String,
-        /// Where it is.
+        /// The node's address.
         address: SocketAddr,
-        /// Why.
+        /// Why it was rejected.
         reason: String,
     },
     /// Two nodes use one name; at most one notice a minute for each name.
     Conflict {
         /// The name.
         node: Name,
-        /// Address of the node that has it.
+        /// Address of the node that currently holds the name.
         known: SocketAddr,
         /// Address of the node that claims it.
         other: SocketAddr,
     },
-    /// One of the Lamport clocks has moved, or a member's address: what a snapshot keeps.
+    /// A Lamport clock or a member's address changed and should be written to the snapshot.
     Remember(Memory),
 }
 
-/// A change of a member.
+/// A change in a member's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub enum Change {
-    /// It is alive and was not before.
+    /// The member became alive.
     Joined,
-    /// It has left, as it had announced, or was forced to.
+    /// The member left gracefully or was forced to leave.
     Left,
-    /// It answers no more.
+    /// The member stopped responding.
     Failed,
-    /// It is alive and says something else of itself, or is at another address.
+    /// The member is alive, and its tags or address changed.
     Updated,
-    /// It was failed or gone for so long that it is forgotten.
+    /// The member was removed after being failed or left for too long.
     Reaped,
 }
 
-/// A witness's finding on whether a node is reachable.
+/// The fast prober's conclusion about whether a node is reachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
     /// The node's name.
     pub node: Name,
-    /// True for an awaited node that has answered, false for a node that an inquiry did not reach.
+    /// True if a watched node responded; false if a probe round did not reach the node.
     pub reachable: bool,
 }
 
-/// Something that one member told all.
+/// An event that one member broadcasts to the whole pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UserEvent {
-    /// When, in Lamport time of events.
+    /// The Lamport time on the event clock.
     pub time: LamportTime,
-    /// What it is called.
+    /// The event's name.
     pub name: String,
-    /// What it carries.
+    /// The event's payload.
     pub payload: Vec<u8>,
-    /// Whether only the newest of several with one name counts.
+    /// Whether a newer event with the same name supersedes this one.
     pub coalesce: bool,
 }
 
-/// Names a query that this node has been asked; for the answer.
+/// Identifies a query, so that responses can be matched to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct QueryId {
-    /// When it was asked, in Lamport time of queries.
+    /// The Lamport time on the query clock.
     pub time: LamportTime,
-    /// Its number.
+    /// The number chosen by the sender.
     pub id: u32,
 }
 
@@ -115,11 +115,11 @@ pub struct QueryId {
 pub enum KeyOperation {
     /// Add a key.
     Install(Vec<u8>),
-    /// Encrypt with it.
+    /// Make a key the primary.
     Use(Vec<u8>),
-    /// Take it away.
+    /// Remove a key.
     Remove(Vec<u8>),
-    /// Say which keys there are.
+    /// List the installed keys.
     List,
 }
 
@@ -128,13 +128,13 @@ pub enum KeyOperation {
 pub enum Memory {
     /// A member is alive at an address.
     Alive(Name, SocketAddr),
-    /// A member is not.
+    /// A member is no longer alive.
     NotAlive(Name),
-    /// The clock of members.
+    /// The member clock.
     Clock(LamportTime),
-    /// The clock of events.
+    /// The event clock.
     EventClock(LamportTime),
-    /// The clock of queries.
+    /// The query clock.
     QueryClock(LamportTime),
     /// This node has left.
     Leave,

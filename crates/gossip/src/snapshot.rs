@@ -1,11 +1,11 @@
-//! Keeps the members and the Lamport clocks in a file for a restart.
+//! Persists the members and the Lamport clocks across restarts.
 //!
-//! Text, one line for each thing that became known, in the format that serf agents keep, so that
-//! the file of a replaced agent serves on: `alive: NAME ADDRESS`, `not-alive: NAME`, `clock: N`,
-//! `event-clock: N`, `query-clock: N`, `leave`. The WAN pool adds `member: [NAME, MEMBER]` in JSON,
-//! with `null` for one that is gone. What else is there, and a line that a crash has
-//! torn, says nothing. Lines are appended and reach the disk within half a second; a file that
-//! has grown too long is written anew beside the old one and takes its place.
+//! The file has one text record per line in serf's snapshot format, so the file of a replaced agent
+//! remains usable: `alive: NAME ADDRESS`, `not-alive: NAME`, `clock: N`, `event-clock: N`,
+//! `query-clock: N`, `leave`. The WAN pool adds `member: [NAME, MEMBER]` in JSON, with `null` for a
+//! removed member. Unknown lines and a line torn by a crash are ignored. Records are appended and
+//! reach the disk within half a second. A file that has grown too large is compacted into a new
+//! file that replaces it.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -21,27 +21,28 @@ use tokio_util::sync::CancellationToken;
 use super::serf::{LamportTime, Memory, SavedMember, SavedState};
 use super::swim::Name;
 
-/// Octets that a file may have before it is written anew, at least.
+/// A file is never compacted below this size.
 const COMPACT_OCTETS_MIN: u64 = 128 * 1_024;
 
-/// Octets for each member before the file is written anew.
+/// Bytes allowed per member before the file is compacted.
 const COMPACT_OCTETS_EACH: u64 = 256;
 
-/// Octets of a file that is read at the start; a longer one is none of this program.
+/// Maximum file size at startup. This program never writes a larger file.
 const READ_OCTETS_MAX: u64 = 256 * 1_024 * 1_024;
 
-/// Time between two writes: a crash forgets no more than this.
+/// Interval between writes, and so the most that a crash can lose.
 const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Collects the records that [`Snapshot::write`] keeps in a file.
+/// Buffers records until [`Snapshot::write`] persists them.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
-    /// What has not been written yet.
+    /// Records that have not been written yet.
     pending: Mutex<PendingRecords>,
     woken: Notify,
 }
 
-/// The newest of each kind: bounded by the members, however fast they come and go.
+/// The latest record per member and clock, so the size is bounded by the members regardless of
+/// churn.
 #[derive(Debug, Default)]
 struct PendingRecords {
     members: HashMap<Name, Option<SocketAddr>>,
@@ -57,7 +58,7 @@ struct Clocks {
     query: Option<LamportTime>,
 }
 
-/// The file, and what it says.
+/// The open snapshot file and the state it contains.
 #[derive(Debug)]
 pub(crate) struct Store {
     path: PathBuf,
@@ -68,8 +69,8 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens the file at `path`, which need not exist, and reads what it says. After a `leave` that
-    /// is nothing, unless `rejoin_after_leave`.
+    /// Opens or creates the file at `path` and replays it. A `leave` record clears the state unless
+    /// `rejoin_after_leave` is set.
     ///
     /// # Errors
     /// It cannot be read or written, or is longer than 256 MiB.
@@ -90,8 +91,7 @@ impl Store {
         }
         let mut content = Vec::new();
         (&file).take(READ_OCTETS_MAX).read_to_end(&mut content)?;
-        // A crash may have torn the last line; it goes, so that the next one begins where a line
-        // begins.
+        // Drop a last line torn by a crash, so that the next record starts on a new line.
         let whole = content.iter().rposition(|octet| *octet == b'\n');
         content.truncate(whole.map_or(0, |end| end + 1));
         let octets = u64::try_from(content.len()).unwrap_or(READ_OCTETS_MAX);
@@ -108,12 +108,12 @@ impl Store {
         })
     }
 
-    /// What is known from before.
+    /// Returns the persisted state.
     pub(crate) fn remembered(&self) -> SavedState {
         self.known.clone()
     }
 
-    /// Appends what has come, and waits for the disk.
+    /// Appends and syncs the pending records, then compacts the file if it has grown too large.
     fn append(&mut self, pending: &PendingRecords) -> io::Result<()> {
         let lines = pending.lines();
         self.known.replay(lines.as_bytes(), self.rejoin_after_leave);
@@ -129,8 +129,8 @@ impl Store {
         Ok(())
     }
 
-    /// Writes what is known anew: whole under another name first, so that a crash leaves one or the
-    /// other.
+    /// Rewrites the file from the current state. Writes a temporary file and renames it, so that a
+    /// crash leaves one complete version.
     fn compact(&mut self) -> io::Result<()> {
         let mut beside = self.path.clone().into_os_string();
         beside.push(".compact");
@@ -150,7 +150,7 @@ impl Store {
 }
 
 impl SavedState {
-    /// Writes all of it as the lines of a file.
+    /// Serializes the whole state as snapshot lines.
     fn lines(&self) -> String {
         let members = self.alive.iter().map(|(name, at)| (name, Some(*at)));
         let clocks = [self.clock, self.event_clock, self.query_clock];
@@ -193,7 +193,7 @@ impl SavedState {
     }
 
     fn read_alive(&mut self, value: &str) {
-        // The address stands last; a name may have spaces.
+        // Split at the last space, because a name may contain spaces.
         let Some((name, address)) = value.rsplit_once(' ') else {
             return;
         };
@@ -212,7 +212,7 @@ impl PendingRecords {
     }
 }
 
-/// Writes a line for each member, and for each clock that has a time.
+/// Formats a line for each member and for each clock that is set.
 fn lines<'a>(
     members: impl Iterator<Item = (&'a Name, Option<SocketAddr>)>,
     times: [Option<LamportTime>; 3],
@@ -234,17 +234,18 @@ fn saved_lines<'a>(members: impl Iterator<Item = (&'a String, Option<&'a SavedMe
 }
 
 impl Snapshot {
-    /// Keeps all that is known of a member, or forgets it. Never waits, like [`Snapshot::remember`].
+    /// Queues the full state of a member, or its removal. Like [`Snapshot::remember`], this never
+    /// blocks.
     pub(crate) fn save(&self, name: &str, member: Option<SavedMember>) {
         self.lock().saved.insert(name.to_owned(), member);
         self.woken.notify_one();
     }
 
-    /// Keeps one thing. Never waits; it is on the disk within half a second.
+    /// Queues one record without blocking. It reaches the disk within half a second.
     pub(crate) fn remember(&self, memory: Memory) {
         let mut pending = self.lock();
         match memory {
-            // A name that is no line of its own could say anything in the file.
+            // A name with a line break could inject arbitrary records.
             Memory::Alive(name, _) | Memory::NotAlive(name) if name.contains(['\n', '\r']) => {
                 return;
             }
@@ -259,7 +260,7 @@ impl Snapshot {
         self.woken.notify_one();
     }
 
-    /// Writes what comes until `stopping`, and then what has come by then.
+    /// Writes queued records until `stopping` is cancelled, then flushes once more.
     pub(crate) async fn write(self: Arc<Self>, mut store: Store, stopping: CancellationToken) {
         let mut failing = false;
         loop {
@@ -270,11 +271,11 @@ impl Snapshot {
             let pending = std::mem::take(&mut *self.lock());
             let write = move || (store.append(&pending), store);
             let Ok((written, open)) = tokio::task::spawn_blocking(write).await else {
-                return; // The runtime ends.
+                return; // The runtime is shutting down.
             };
             match written {
                 Ok(()) => failing = false,
-                // Once, not for each line: a full disk does not empty by being told of.
+                // Log only the first of consecutive failures, as on a full disk.
                 Err(error) if !failing => {
                     failing = true;
                     let path = open.path.display();
@@ -286,6 +287,7 @@ impl Snapshot {
                 return;
             }
             store = open;
+            // Wait between writes, so that a burst of records shares one sync.
             tokio::select! {
                 () = stopping.cancelled() => {}
                 () = tokio::time::sleep(WRITE_INTERVAL) => {}
@@ -293,7 +295,7 @@ impl Snapshot {
         }
     }
 
-    /// A panic elsewhere does not make it useless.
+    /// Locks the pending records, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, PendingRecords> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }

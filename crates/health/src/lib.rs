@@ -1,13 +1,12 @@
-//! Health checks: how a check is carried out, and one small state machine for each.
+//! Health checks: their kinds, their runners, and a small state machine for each check.
 //!
-//! Owns the checked description of a check's means ([`Mechanism`]), the rules that turn results
-//! and the passing of time into a status ([`Machine`]), the deadlines of all checks in one queue
-//! ([`Timers`]), and the runners of all types ([`Runner`]). All but the runners is pure: `local`
-//! keeps the machines, owns the one timer that drives them, starts the runs that they ask for, and
-//! tells the catalog.
+//! [`Mechanism`] is the validated definition of a check. [`Machine`] turns results and elapsed time
+//! into a status. [`Timers`] holds the deadlines of all checks in one queue, and [`Runner`]
+//! executes checks of every type. Everything but the runners is pure: `local` owns the state
+//! machines and the timer that drives them, starts the runs they request, and updates the catalog.
 //!
-//! **Invariant**: deadlines are instants of the monotonic clock, so that a jump of the wall clock
-//! neither expires nor saves a check.
+//! **Invariant**: deadlines use the monotonic clock, so a wall-clock jump neither expires nor
+//! extends a check.
 
 mod machine;
 mod mechanism;

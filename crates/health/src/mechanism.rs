@@ -1,25 +1,26 @@
-//! How a check is carried out, checked once when it is registered.
+//! The kind of a check and its parameters, validated once at registration.
 
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use herald_types::CheckType;
 
-/// Shortest time between two runs; shorter ones are raised to it.
+/// Minimum interval between runs. Shorter intervals are raised to it.
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Longest time for one run where none is given.
+/// Default timeout of a run.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
-/// Longest time for an external program where none is given.
+/// Default timeout of a run that executes a program.
 const TIMEOUT_PROGRAM_DEFAULT: Duration = Duration::from_secs(30);
-/// Time between two looks of an alias at what it follows, should nothing tell it of a change.
+/// Interval at which an alias polls its target, in case no change notification arrives.
 const ALIAS_INTERVAL: Duration = Duration::from_secs(1);
-/// Methods that are meant whatever their case: `Get` is common in guides (RFC 9110 §9, RFC 5789).
+/// Standard methods, matched case-insensitively because `Get` is common in guides (RFC 9110 §9,
+/// RFC 5789).
 const METHODS: [&str; 9] = [
     "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH",
 ];
 
-/// Everything a registration can say about how a check is carried out, not yet checked. Empty
-/// texts and zero durations mean that a field was not given.
+/// The unvalidated check parameters of a registration. Empty strings and zero durations mean that a
+/// field is unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -30,25 +31,25 @@ pub struct Settings {
     pub ttl: Duration,
     /// Time between runs.
     pub interval: Duration,
-    /// Longest time for one run.
+    /// Timeout of one run.
     pub timeout: Duration,
     /// URL of an HTTP check.
     pub http: String,
     /// Headers of an HTTP check.
     pub header: Vec<(String, Vec<String>)>,
-    /// Method of an HTTP check; GET where empty.
+    /// Method of an HTTP check. Empty means GET.
     pub method: String,
     /// Body of an HTTP check.
     pub body: String,
-    /// Whether an HTTP check stays where a redirect points elsewhere.
+    /// Whether an HTTP check ignores redirects.
     pub disable_redirects: bool,
     /// Whether any certificate is accepted.
     pub tls_skip_verify: bool,
-    /// Name that the certificate must have; the host of the target where empty.
+    /// Server name to verify. Empty means the target's host.
     pub tls_server_name: String,
     /// `host:port` of a TCP check.
     pub tcp: String,
-    /// Whether a TCP check also shakes hands in TLS.
+    /// Whether a TCP check also performs a TLS handshake.
     pub tcp_use_tls: bool,
     /// `host:port` of a UDP check.
     pub udp: String,
@@ -66,52 +67,52 @@ pub struct Settings {
     pub docker_container_id: String,
     /// Shell inside the container.
     pub shell: String,
-    /// Name of a service of the operating system.
+    /// Name of an operating system service.
     pub os_service: String,
-    /// Node whose health is followed.
+    /// Node whose health an alias mirrors.
     pub alias_node: String,
-    /// Service whose health is followed.
+    /// Service whose health an alias mirrors.
     pub alias_service: String,
 }
 
-/// When a check runs.
+/// The interval and timeout of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Schedule {
     /// Time between runs: at least 1 s.
     pub interval: Duration,
-    /// Longest time for one run. Default 10 s, 30 s for external programs.
+    /// Timeout of one run. Default 10 s, or 30 s for external programs.
     pub timeout: Duration,
 }
 
-/// What an HTTP check asks for.
+/// The request of an HTTP check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Http {
     /// URL.
     pub url: Box<str>,
     /// Headers with their values.
     pub header: Vec<(String, Vec<String>)>,
-    /// Method; one of the nine standard ones is in upper case.
+    /// Method. The nine standard ones are in upper case.
     pub method: Box<str>,
     /// Body.
     pub body: Box<str>,
     /// Whether any certificate is accepted.
     pub tls_skip_verify: bool,
-    /// Name that the certificate must have; the URL's host where empty.
+    /// Server name to verify. Empty means the URL's host.
     pub tls_server_name: Box<str>,
     /// Whether redirects are not followed.
     pub disable_redirects: bool,
 }
 
-/// How a check is carried out.
+/// The kind of a check, with its validated parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mechanism {
-    /// The service reports by itself at least this often.
+    /// The service must report its own status at least this often.
     Ttl(Duration),
     /// HTTP request.
     Http(Schedule, Box<Http>),
     /// TCP connection.
     Tcp {
-        /// When.
+        /// Interval and timeout.
         schedule: Schedule,
         /// `host:port`.
         target: Box<str>,
@@ -119,14 +120,14 @@ pub enum Mechanism {
         tls: bool,
         /// Whether any certificate is accepted.
         tls_skip_verify: bool,
-        /// Name that the certificate must have; the target's host where empty.
+        /// Server name to verify. Empty means the target's host.
         tls_server_name: Box<str>,
     },
     /// UDP datagram to `host:port`.
     Udp(Schedule, Box<str>),
     /// gRPC health protocol.
     Grpc {
-        /// When.
+        /// Interval and timeout.
         schedule: Schedule,
         /// `host:port[/service]`.
         target: Box<str>,
@@ -134,12 +135,12 @@ pub enum Mechanism {
         tls: bool,
         /// Whether any certificate is accepted.
         tls_skip_verify: bool,
-        /// Name that the certificate must have; the target's host where empty.
+        /// Server name to verify. Empty means the target's host.
         tls_server_name: Box<str>,
     },
     /// HTTP/2 ping.
     H2Ping {
-        /// When.
+        /// Interval and timeout.
         schedule: Schedule,
         /// `host:port`.
         target: Box<str>,
@@ -152,7 +153,7 @@ pub enum Mechanism {
     Script(Schedule, Vec<String>),
     /// Program inside a container.
     Docker {
-        /// When.
+        /// Interval and timeout.
         schedule: Schedule,
         /// The container.
         container: Box<str>,
@@ -161,45 +162,45 @@ pub enum Mechanism {
         /// Program and arguments.
         args: Vec<String>,
     },
-    /// State of a service of the operating system.
+    /// State of an operating system service.
     OsService(Schedule, Box<str>),
-    /// Health of another service or node; either may be empty, not both.
+    /// Mirrors the health of another service or node. At least one field is set.
     Alias {
-        /// The node; this one where empty.
+        /// The node. Empty means the local node.
         node: Box<str>,
-        /// The service; the node itself where empty.
+        /// The service. Empty means the node itself.
         service: Box<str>,
     },
-    /// Stands while a node or service is in maintenance.
+    /// Present while a node or service is in maintenance.
     Maintenance,
 }
 
-/// Why settings describe no check; nothing was changed. The texts are those of Consul.
+/// The settings do not describe a valid check. The messages are Consul's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MechanismError {
-    /// Nothing says how the check is carried out, or a TTL check has no time to live.
+    /// The check has neither a target nor a TTL.
     #[error("TTL must be > 0 for TTL checks")]
     NoTtl,
-    /// A check that runs does not say how often.
+    /// A check with a target has no interval.
     #[error("Interval must be > 0 for Script, HTTP, or TCP checks")]
     NoInterval,
-    /// A check either runs or is reported.
+    /// Both an interval and a TTL are set.
     #[error("Interval and TTL cannot both be specified")]
     IntervalAndTtl,
-    /// An alias only follows another check.
+    /// An alias has a TTL.
     #[error("TTL must be not be set for Alias checks")]
     AliasWithTtl,
-    /// An alias does not run.
+    /// An alias has a target and an interval.
     #[error("Interval cannot be set for Alias checks")]
     AliasWithInterval,
 }
 
 impl Mechanism {
-    /// Checks settings. Where several targets are given, the first of gRPC, HTTP, TCP, UDP, HTTP/2
-    /// ping, container, program and service of the operating system counts.
+    /// Validates the settings. If several targets are set, the precedence is gRPC, HTTP, TCP, UDP,
+    /// HTTP/2 ping, container, program, OS service.
     ///
     /// # Errors
-    /// The first rule that is broken.
+    /// The first rule that is violated.
     pub fn validated(settings: Settings) -> Result<Self, MechanismError> {
         let alias = !settings.alias_node.is_empty() || !settings.alias_service.is_empty();
         let runs = settings.runs();
@@ -219,7 +220,7 @@ impl Mechanism {
         }
     }
 
-    /// The type as the API names it.
+    /// Returns the check's type in the API.
     pub fn check_type(&self) -> CheckType {
         match self {
             Self::Ttl(_) => CheckType::Ttl,
@@ -236,7 +237,7 @@ impl Mechanism {
         }
     }
 
-    /// Time to live of a TTL check.
+    /// Returns the time to live of a TTL check.
     pub fn ttl(&self) -> Option<Duration> {
         match self {
             Self::Ttl(ttl) => Some(*ttl),
@@ -244,17 +245,17 @@ impl Mechanism {
         }
     }
 
-    /// Whether it starts a program of the registrant's choice on this machine.
+    /// Returns whether the check runs a user-supplied program on this host.
     pub fn is_program(&self) -> bool {
         matches!(self, Self::Script(..) | Self::Docker { .. })
     }
 
-    /// Whether it starts a program on this machine, which costs more than a packet or two.
+    /// Returns whether a run spawns a process, which costs far more than a network probe.
     pub fn is_heavy(&self) -> bool {
         self.is_program() || matches!(self, Self::OsService(..))
     }
 
-    /// Time between two runs; `None` if it does not run by itself.
+    /// Returns the interval between runs, or `None` if the check does not run.
     pub fn interval(&self) -> Option<Duration> {
         match self {
             Self::Alias { .. } => Some(ALIAS_INTERVAL),
@@ -262,7 +263,7 @@ impl Mechanism {
         }
     }
 
-    /// Gives the schedule that the check was registered with.
+    /// Returns the schedule that the check was registered with.
     pub fn schedule(&self) -> Option<Schedule> {
         match self {
             Self::Ttl(_) | Self::Maintenance | Self::Alias { .. } => None,
@@ -277,8 +278,8 @@ impl Mechanism {
         }
     }
 
-    /// What is carried out for a service at `host` and `port`: where an HTTP check has a path
-    /// instead of a URL, it asks the service itself.
+    /// Resolves an HTTP check that has only a path against its service's `host` and `port`. Returns
+    /// `None` for any other check.
     pub fn at(&self, host: &str, port: u16) -> Option<Self> {
         let Self::Http(schedule, http) = self else {
             return None;

@@ -1,9 +1,9 @@
-//! Keeps the output of checks within bounds.
+//! Truncates check output.
 
 use herald_types::excerpt::head;
 
-/// The first `octets_max` octets of `text`, with a note of how much was left out. A character that
-/// straddles the limit is left out whole.
+/// Truncates `text` to `max_bytes` at a character boundary, and appends a note of how much was
+/// captured.
 pub(super) fn cap(text: &str, octets_max: usize) -> Box<str> {
     if text.len() <= octets_max {
         return text.into();

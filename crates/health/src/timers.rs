@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::time::Instant;
 
-/// At most one deadline per key; setting, removing and finding the earliest take logarithmic time.
+/// A deadline queue with at most one entry per key. All operations take logarithmic time.
 #[derive(Debug, smart_default::SmartDefault)]
 pub struct Timers<K> {
     by_time: BTreeSet<(Instant, K)>,
@@ -29,17 +29,17 @@ impl<K: Ord + Clone> Timers<K> {
         }
     }
 
-    /// Whether `key` has a deadline.
+    /// Returns whether `key` has a deadline.
     pub fn contains(&self, key: &K) -> bool {
         self.by_key.contains_key(key)
     }
 
-    /// The earliest deadline.
+    /// Returns the earliest deadline.
     pub fn next(&self) -> Option<Instant> {
         self.by_time.first().map(|(deadline, _)| *deadline)
     }
 
-    /// Takes the key with the earliest deadline, if that has been reached.
+    /// Removes and returns the key with the earliest deadline, if that has passed.
     pub fn pop(&mut self, now: Instant) -> Option<K> {
         self.next().filter(|deadline| *deadline <= now)?;
         let (_, key) = self.by_time.pop_first()?;

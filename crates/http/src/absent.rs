@@ -1,18 +1,18 @@
-//! What herald does not have: the one list of it, and what its paths answer.
+//! The Consul endpoints that herald does not support, and the responses they get.
 //!
-//! Clients read 404 as "no such key" and start with nothing. 501 and a sentence is an error to all
-//! of them.
+//! Clients treat 404 as "no such key" and carry on with empty data. All of them treat 501 with a
+//! message as an error.
 
 use axum::http::{StatusCode, Uri};
 
 use super::error::ApiError;
 
-/// Access control answers as where it is off, which clients know.
+/// ACL endpoints respond as Consul does with ACLs disabled, which clients recognise.
 const NO_ACL: &str = "ACL support disabled";
 const NO_MESH: &str = "herald has no service mesh";
 const NO_PEERING: &str = "herald has no cluster peering";
 
-/// Paths, each with all below it, and why there is nothing. A new route must remove its line.
+/// Unsupported path prefixes, each with a reason. Remove an entry when you add its route.
 const ABSENT: [(&str, &str); 22] = [
     ("/v1/acl", NO_ACL),
     ("/v1/agent/token", NO_ACL),
@@ -44,7 +44,7 @@ const ABSENT: [(&str, &str); 22] = [
     ("/v1/peerings", NO_PEERING),
 ];
 
-/// Why there is nothing at `path`, if that is on the list.
+/// Returns why `path` is unsupported, or `None` if it is not listed.
 pub(crate) fn reason(path: &str) -> Option<&'static str> {
     let covers = |listed: &str| {
         let rest = path.strip_prefix(listed);
@@ -54,8 +54,8 @@ pub(crate) fn reason(path: &str) -> Option<&'static str> {
     found.map(|(_, reason)| *reason)
 }
 
-/// The answer to a request for a path that no route has: 501 where the list names it (401 for
-/// access control), else 404.
+/// Handles a path without a route: 501 if it is listed as unsupported (401 for ACL endpoints),
+/// otherwise 404.
 pub(crate) async fn answer(uri: Uri) -> ApiError {
     match reason(uri.path()) {
         Some(NO_ACL) => ApiError::new(StatusCode::UNAUTHORIZED, NO_ACL),

@@ -1,4 +1,4 @@
-//! The parts of the agent that handlers can reach.
+//! State shared by all HTTP handlers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,44 +21,45 @@ use crate::server::body;
 use crate::server::counts::Counts;
 use crate::server::path::KEYS;
 
-/// What every handler can reach.
+/// The components and limits available to every handler.
 pub(crate) struct App {
-    /// Shared state.
+    /// Reads and writes of the replicated state.
     pub(crate) api: Api,
     /// Services and checks of this node.
     pub(crate) local: Local,
-    /// The agent.
+    /// Control of the running agent.
     pub(crate) control: Arc<dyn Control>,
-    /// Explains the answers of DNS.
+    /// Explains DNS answers.
     pub(crate) explainer: Option<Explainer>,
-    /// The pools of this agent.
+    /// This agent's gossip pools.
     pub(crate) membership: Option<Membership>,
-    /// Events for this agent.
+    /// User events received by this agent.
     pub(crate) events: Events,
-    /// Figures.
+    /// Metrics of the HTTP server.
     pub(crate) counts: Counts,
-    /// All figures of the agent.
+    /// The agent's metrics registry.
     pub(crate) metrics: Metrics,
-    /// Positive if Prometheus may read them.
+    /// Prometheus output is enabled if this is positive.
     pub(crate) prometheus_retention: Duration,
-    /// Bounds of bodies.
+    /// Default size and time limits for a request body.
     pub(crate) bounds: body::Bounds,
-    /// Memory of bodies.
+    /// Memory budget shared by all request bodies.
     pub(crate) bodies: body::Budget,
     /// The clients of `/v1/agent/monitor`.
     pub(crate) listeners: Arc<Clients>,
-    /// Turns for writing large answers, each of which takes a thread and much memory.
+    /// Limits how many large responses are encoded at once, since each takes a thread and much
+    /// memory.
     pub(crate) turns: Turns,
-    /// Registrations and reports that were refused lately.
+    /// Rate-limited log of rejected registrations and check updates.
     pub(crate) refusals: refusals::Refusals,
     pub(crate) stopping: CancellationToken,
 }
 
-/// The state that axum hands to handlers.
+/// The state that axum passes to handlers.
 pub(crate) type Shared = Arc<App>;
 
 impl App {
-    /// Gives the bounds of a request's body. Values and transactions have limits of their own.
+    /// Returns the body limits for `uri`. KV values and transactions have their own size limits.
     pub(crate) fn bounds_of(&self, uri: &Uri) -> body::Bounds {
         let limits = self.api.limits();
         let octets_max = match uri.path() {

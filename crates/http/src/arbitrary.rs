@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-/// A JSON object whose keys, at every level, are mostly taken from `names`, in any case.
+/// Generates a JSON object whose keys, at every level, mostly come from `names`, in varying case.
 pub(crate) fn body(names: &'static [&'static str]) -> impl Strategy<Value = String> {
     let value = leaf().prop_recursive(4, 64, 8, move |inner| {
         let list = proptest::collection::vec(inner.clone(), 0..4).prop_map(Value::Array);

@@ -1,5 +1,5 @@
-//! The trait object through which `http` (and later `rpc`) asks the agent about itself: those
-//! parts start before the agent is whole and must not know how it is made.
+//! The [`Control`] trait, through which `http` (and later `rpc`) queries and controls the agent.
+//! Those components start before the agent is fully assembled and must not depend on its structure.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,103 +9,105 @@ use std::sync::Arc;
 use herald_base::log::Monitor;
 use herald_types::{Datacenter, Member, NodeId, NodeName};
 
-/// What an agent says about itself; constant while it runs.
+/// Identity and build information of an agent. Constant while the agent runs.
 #[derive(Clone, Debug)]
 pub struct Description {
-    /// Its node name.
+    /// The node name.
     pub node: NodeName,
-    /// Its node id.
+    /// The node ID.
     pub node_id: NodeId,
-    /// Its datacenter.
+    /// The agent's datacenter.
     pub datacenter: Datacenter,
-    /// Whether it is a server.
+    /// Whether the agent is a server.
     pub server: bool,
-    /// Its version, as in `0.1.0`.
+    /// The herald version, such as `0.1.0`.
     pub version: String,
-    /// The commit that it was built from; empty if that is not known.
+    /// The commit the binary was built from, or empty if unknown.
     pub revision: String,
-    /// When it was built, as RFC 3339 writes it; empty if that is not known.
+    /// The build time in RFC 3339 format, or empty if unknown.
     pub build_date: String,
-    /// Whether it runs in development mode, which pretty-prints every JSON answer.
+    /// Whether the agent runs in development mode, which pretty-prints every JSON response.
     pub development: bool,
 }
 
-/// Why nothing was reloaded. The agent goes on as before, and the same will fail again until the
-/// configuration is put right.
+/// A reload failed and changed nothing. Retrying fails the same way until the configuration is
+/// fixed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct ReloadError {
-    /// What is wrong, for people to read; one line for each mistake.
+    /// Human-readable description, one line per error.
     pub reason: String,
 }
 
-/// A reload under way. It goes on though no caller waits for it.
+/// A reload in progress. It continues even if the future is dropped.
 pub type ReloadFuture = Pin<Box<dyn Future<Output = Result<(), ReloadError>> + Send>>;
 
-/// The agent did not leave. It stays in its pools and runs on; asking again may help.
+/// A leave failed. The agent stays in its gossip pools and keeps running; a retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct LeaveError {
-    /// What went wrong, for people to read.
+    /// Human-readable description of the failure.
     pub reason: String,
 }
 
-/// A leave under way. It goes on though no caller waits for it, and ends once the other members have
-/// been told; the agent stops by itself soon after, when the caller has been answered.
+/// A leave in progress. It continues even if the future is dropped, and resolves once the other
+/// members have been notified. The agent stops shortly afterwards, once the caller has its
+/// response.
 pub type LeaveFuture = Pin<Box<dyn Future<Output = Result<(), LeaveError>> + Send>>;
 
-/// A server of the cluster, as the agent knows it.
+/// A server of the cluster, as seen by this agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterServer {
-    /// Its id.
+    /// The server's node ID.
     pub id: NodeId,
-    /// Where it takes connections of agents and servers.
+    /// The address where it accepts connections from agents and servers.
     pub address: SocketAddr,
 }
 
-/// A server was not removed from the cluster; asking again may help.
+/// A server could not be removed from the cluster. A retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct RemoveError {
-    /// What went wrong, for people to read.
+    /// Human-readable description of the failure.
     pub reason: String,
 }
 
-/// A removal under way; it may go on though no caller waits for it.
+/// A server removal in progress. It may continue even if the future is dropped.
 pub type RemovalFuture = Pin<Box<dyn Future<Output = Result<(), RemoveError>> + Send>>;
 
-/// Asks the agent.
+/// Queries and controls the running agent.
 pub trait Control: Send + Sync + 'static {
-    /// What it is.
+    /// Returns the agent's identity and build information.
     fn description(&self) -> &Description;
 
-    /// The configuration in force, for people to read; no secrets.
+    /// Returns the effective configuration for display, without secrets.
     fn configuration(&self) -> Arc<serde_json::Value>;
 
-    /// Reads the configuration again and takes on all of it that can change while running.
+    /// Rereads the configuration and applies every setting that can change at run time.
     fn reload(&self) -> ReloadFuture;
 
-    /// Has it leave its pools and then stop. Begins at once; asking again joins the leave under way.
+    /// Makes the agent leave its gossip pools and stop. The leave starts immediately; a second call
+    /// waits for the same leave.
     fn leave(&self) -> LeaveFuture;
 
-    /// The members of its LAN pool, or of the WAN pool.
+    /// Returns the members of the LAN pool, or of the WAN pool if `wan` is set.
     fn members(&self, wan: bool) -> Vec<Member>;
 
-    /// Where its log can be listened to.
+    /// Returns the handle for subscribing to the agent's log.
     fn monitor(&self) -> &Monitor;
 
-    /// The machine that it runs on, in Consul's shape. Blocks while files are read.
+    /// Returns information about the host, in Consul's format. Blocks on file I/O.
     fn machine(&self) -> serde_json::Value;
 
-    /// Figures in groups, for `info`: group, then key, then value.
+    /// Returns the statistics for `herald info`, keyed by group and then by name.
     fn statistics(&self) -> BTreeMap<String, BTreeMap<String, String>>;
 
-    /// The servers of its cluster; `None` on an agent that is none of them.
+    /// Returns the servers of the cluster, or `None` if this agent is not a server.
     fn servers(&self) -> Option<Vec<ClusterServer>> {
         None
     }
 
-    /// Removes a server from the cluster. Only the one that leads does so.
+    /// Removes a server from the cluster. Only the leader can do this.
     fn remove_server(&self, _id: NodeId) -> RemovalFuture {
         let reason = "this agent is no server of a cluster".to_owned();
         Box::pin(std::future::ready(Err(RemoveError { reason })))

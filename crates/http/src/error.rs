@@ -1,4 +1,4 @@
-//! Error answers: a status and a plain text that names what is wrong.
+//! Error responses: a status code and a plain-text message.
 
 use std::borrow::Cow;
 
@@ -12,12 +12,12 @@ use herald_api::{MethodError, ProposeError, QueryMiss, RemoteError};
 
 use super::reply;
 
-/// Media type of error answers.
+/// Media type of error responses.
 const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
-/// Pause after which a refused client may try again, in seconds.
+/// The `Retry-After` value, in seconds.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("1");
 
-/// A request without a result. Whether state changed is said where the error is made; a refused
+/// A failed request. Each place that creates one documents whether state changed; a rejected
 /// request changes nothing.
 #[derive(Debug)]
 pub(crate) struct ApiError {
@@ -25,12 +25,13 @@ pub(crate) struct ApiError {
     text: Cow<'static, str>,
     retry: bool,
     close: bool,
-    /// Failed reads of shared state still carry index headers, which clients unpack first.
+    /// Failed reads of replicated state still carry index headers, because clients parse those
+    /// first.
     indexed: bool,
 }
 
 impl ApiError {
-    /// An answer with this status; `text` is the whole body.
+    /// Creates an error with this status and `text` as the whole body.
     pub(crate) fn new(status: StatusCode, text: impl Into<Cow<'static, str>>) -> Self {
         Self {
             status,
@@ -41,12 +42,12 @@ impl ApiError {
         }
     }
 
-    /// 400: the request is wrong and would be refused again.
+    /// 400: the request is invalid, and a retry would be rejected too.
     pub(crate) fn bad_request(text: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, text)
     }
 
-    /// 404: what the request names does not exist.
+    /// 404: the requested resource does not exist.
     pub(crate) fn not_found(text: impl Into<Cow<'static, str>>) -> Self {
         Self::new(StatusCode::NOT_FOUND, text)
     }
@@ -62,8 +63,8 @@ impl ApiError {
         self
     }
 
-    /// Closes the connection after the answer: what follows on it cannot be told apart from the
-    /// rest of this request.
+    /// Closes the connection after the response, because the next request could not be
+    /// distinguished from the rest of this one.
     pub(crate) fn close(mut self) -> Self {
         self.close = true;
         self
@@ -75,17 +76,17 @@ impl ApiError {
         self
     }
 
-    /// Answers a failed read of the replicated state, with index headers.
+    /// Converts a failed read of the replicated state, adding index headers.
     pub(crate) fn of_read(error: MethodError) -> Self {
         Self::from(error).indexed()
     }
 
-    /// The body.
+    /// Returns the response body.
     pub(crate) fn text(&self) -> &str {
         &self.text
     }
 
-    /// The status.
+    /// Returns the status code.
     #[cfg(test)]
     pub(crate) fn status(&self) -> StatusCode {
         self.status
@@ -121,7 +122,7 @@ impl From<RemoteError> for ApiError {
         match error {
             RemoteError::Denied(_) => Self::new(StatusCode::FORBIDDEN, text),
             RemoteError::Unavailable(_) => Self::internal(text).retry(),
-            // As agents of Consul, which cannot tell whose fault it is.
+            // Consul agents also return 500 here, since they cannot tell whose fault it is.
             RemoteError::Refused(_)
             | RemoteError::Full(_)
             | RemoteError::NameTaken(_)

@@ -1,6 +1,6 @@
-//! What handlers take out of a request: its context, its query, its body.
+//! Extractors for a request's context, query string and body.
 //!
-//! Everything is checked here, or answered 400; nothing unchecked goes further in.
+//! All input is validated here, or rejected with 400, before it reaches a handler.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,38 +21,38 @@ use super::error::ApiError;
 use super::query::{Query, cut};
 use crate::server::body;
 
-/// Address of the client, put into each request by the server.
+/// The client's address, which the server adds to each request's extensions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Client(pub(crate) SocketAddr);
 
-/// The part of the path after a route's prefix, decoded once; it may hold slashes and be empty.
+/// The path after a route's prefix, percent-decoded once. It may be empty or contain slashes.
 #[derive(Clone, Debug)]
 pub(crate) struct Tail(pub(crate) String);
 
-/// The caller's token, for paths that ignore the rest of the context.
+/// The caller's token, for endpoints that ignore the rest of the context.
 pub(crate) struct Token(pub(crate) Option<Arc<str>>);
 
-/// A type that a request body is read into.
+/// A type that can be decoded from a request body.
 pub(crate) trait ApiBody: Sized {
-    /// Whether unknown fields are refused or skipped.
+    /// Whether unknown fields are rejected or ignored.
     const DIALECT: Dialect;
 
-    /// Takes every known field.
+    /// Reads every known field.
     const READER: fn(&mut Fields<'_>) -> Self;
 }
 
-/// A request body, decoded and checked whatever its media type says.
+/// A request body, decoded as JSON and validated regardless of its `Content-Type`.
 #[derive(Debug)]
 pub(crate) struct ApiJson<T>(pub(crate) T);
 
-/// A request body as it is, within the bounds of bodies.
+/// An undecoded request body, read within the body limits.
 #[derive(Debug)]
 pub(crate) struct Octets(pub(crate) Vec<u8>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Query {
     type Rejection = ApiError;
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
-        // The server has decoded it already, unless a route stands outside of its checks.
+        // The middleware has already parsed the query, unless the route bypasses it.
         match parts.extensions.get::<Self>() {
             Some(query) => Ok(query.clone()),
             None => Self::parse(parts.uri.query().unwrap_or_default()),
@@ -125,15 +125,15 @@ impl FromRequest<Shared> for Octets {
     }
 }
 
-/// Decodes and checks a body.
+/// Decodes and validates a request body.
 ///
 /// # Errors
-/// 400 `Request decode failed: …` with field, value and limit.
+/// 400 `Request decode failed: …`, naming the field, value and limit.
 pub(crate) fn decode_body<T: ApiBody>(octets: &[u8]) -> Result<T, ApiError> {
     decode_noting(octets).map(|(body, _)| body)
 }
 
-/// Decodes a body, and gives the path of an unknown field that was skipped.
+/// Decodes a body, and also returns the path of an ignored unknown field, if any.
 ///
 /// # Errors
 /// As [`decode_body`].
@@ -141,7 +141,7 @@ pub(crate) fn decode_noting<T: ApiBody>(octets: &[u8]) -> Result<(T, Option<Stri
     Ok(read_body(document::json::parse_body(octets)?)?)
 }
 
-/// Reads a body that is parsed already, as [`decode_noting`] does.
+/// Like [`decode_noting`], for a body that is already parsed.
 pub(crate) fn read_body<T: ApiBody>(body: Node) -> Result<(T, Option<String>), Problem> {
     document::read(body, T::DIALECT, T::READER).map_err(|mut problems| problems.remove(0))
 }
@@ -152,7 +152,7 @@ impl From<Problem> for ApiError {
     }
 }
 
-/// `?token=`, else `X-Consul-Token`, else `Authorization: Bearer`.
+/// Returns the token from `?token=`, `X-Consul-Token` or `Authorization: Bearer`, in that order.
 pub(super) fn token(headers: &HeaderMap, query: &Query) -> Option<Arc<str>> {
     let header = |name: &str| headers.get(name)?.to_str().ok();
     let bearer = || {
@@ -192,14 +192,14 @@ fn index(query: &Query) -> Result<Option<Index>, ApiError> {
     let Some(text) = query.get_filled("index") else {
         return Ok(None);
     };
-    // `u64::from_str` takes a sign, which is no index.
+    // `u64::from_str` accepts a leading `+`, which is not valid in an index.
     match text.parse() {
         Ok(index) if !text.starts_with('+') => Ok(Some(Index(index))),
         _ => Err(ApiError::bad_request("Invalid index")),
     }
 }
 
-/// The wait as asked for; a negative one is the shortest there is. The API caps it.
+/// Parses `?wait=`. A negative duration becomes the shortest possible wait; the API caps long ones.
 fn wait(query: &Query) -> Result<Option<Duration>, ApiError> {
     let Some(text) = query.get_filled("wait") else {
         return Ok(None);
@@ -299,7 +299,7 @@ mod tests {
         );
         assert_eq!(query("dc=").await.unwrap().datacenter, None);
         assert_eq!(query("dc=a.b").await.unwrap_err(), "No path to datacenter");
-        // The later spelling goes first, whichever way round they stand.
+        // `datacenter` takes precedence over `dc`, in either order.
         for text in ["dc=a&datacenter=b", "datacenter=b&dc=a"] {
             assert_eq!(query(text).await.unwrap().datacenter, "b".parse().ok());
         }

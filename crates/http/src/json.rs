@@ -1,7 +1,8 @@
-//! Writes JSON answers the way clients of Consul expect them.
+//! Encodes JSON responses the way Consul clients expect.
 //!
-//! Compact and without a final newline; `<`, `>`, `&`, U+2028 and U+2029 are escaped, so that an
-//! answer is inert where a browser takes it for HTML. [`indent`] makes it readable afterwards.
+//! Output is compact, without a trailing newline. `<`, `>`, `&`, U+2028 and U+2029 are escaped, so
+//! that a response is harmless if a browser treats it as HTML. [`indent`] pretty-prints it
+//! afterwards.
 
 use std::io;
 
@@ -13,16 +14,16 @@ use serde_json::ser::{CharEscape, Formatter, Serializer};
 
 use super::error::ApiError;
 
-/// Media type of every JSON answer.
+/// Media type of JSON responses.
 pub(crate) const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("application/json");
-/// The body of an answer without rows.
+/// The body of a response without rows.
 pub(crate) const NO_ROWS: &[u8] = b"[]";
 
 const INDENT: &[u8] = b"    ";
-/// Groups of three octets that are encoded at a time.
+/// Number of three-byte groups that are base64-encoded at a time.
 const BASE64_GROUPS: usize = 64;
 
-/// A JSON answer with status 200. `?pretty` and development mode indent it on its way out.
+/// A JSON response with status 200. Middleware indents it for `?pretty` and in development mode.
 #[derive(Debug)]
 pub(crate) struct Json<T>(pub(crate) T);
 
@@ -41,17 +42,17 @@ impl From<serde_json::Error> for ApiError {
     }
 }
 
-/// A JSON answer whose text is already written.
+/// Builds a JSON response from an already encoded body.
 pub(crate) fn body_response(body: Vec<u8>) -> Response {
     let mut response = Response::new(Body::from(body));
     response.headers_mut().insert(CONTENT_TYPE, MEDIA_TYPE);
     response
 }
 
-/// Writes `value` compactly.
+/// Encodes `value` as compact JSON.
 ///
 /// # Errors
-/// A map key that is no text, or a value whose own serialisation fails.
+/// Fails if a map key is not a string, or if the value's `Serialize` implementation fails.
 pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
     let mut text = Vec::with_capacity(128);
     value.serialize(&mut Serializer::with_formatter(
@@ -61,7 +62,7 @@ pub(crate) fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec
     Ok(text)
 }
 
-/// Writes a list straight from an iterator.
+/// Encodes a JSON array directly from an iterator.
 ///
 /// # Errors
 /// As [`to_vec`].
@@ -71,8 +72,8 @@ pub(crate) fn list(items: impl Iterator<Item: Serialize>) -> serde_json::Result<
     Ok(text)
 }
 
-/// Spreads compact JSON over lines, indented by four spaces, with a newline at the end. Empty
-/// lists and objects stay on their line.
+/// Pretty-prints compact JSON with four-space indentation and a trailing newline. Empty arrays and
+/// objects stay on one line.
 pub(crate) fn indent(compact: &[u8]) -> Vec<u8> {
     let mut text = Vec::with_capacity(compact.len() * 2);
     let mut depth = 0_usize;
@@ -136,7 +137,8 @@ impl Formatter for HtmlSafeFormatter {
         writer: &mut W,
         fragment: &str,
     ) -> io::Result<()> {
-        // Nearly all texts need no escape, and the compiler tests many octets at a time here.
+        // Almost no string needs escaping, and the compiler vectorises this scan. 0xe2 is the first
+        // byte of U+2028 and U+2029.
         let is_special = |octet| matches!(octet, b'<' | b'>' | b'&' | 0xe2);
         if !(fragment.bytes()).fold(false, |found, octet| found | is_special(octet)) {
             return writer.write_all(fragment.as_bytes());
@@ -154,7 +156,7 @@ impl Formatter for HtmlSafeFormatter {
         writer.write_all(rest.as_bytes())
     }
 
-    /// Writes octets as a text in base64, as Go does. That needs neither escapes nor an allocation.
+    /// Writes bytes as a base64 string, as Go does. This needs neither escaping nor allocation.
     fn write_byte_array<W: ?Sized + io::Write>(
         &mut self,
         writer: &mut W,
@@ -170,7 +172,8 @@ impl Formatter for HtmlSafeFormatter {
         writer.write_all(b"\"")
     }
 
-    /// As Consul does it: `0` and `1.5`, and an exponent for what is very large or small only.
+    /// Formats floats as Consul does: `0`, `1.5`, and an exponent only for very large or small
+    /// values.
     fn write_f64<W: ?Sized + io::Write>(&mut self, writer: &mut W, value: f64) -> io::Result<()> {
         let size = value.abs();
         if size == 0.0 || (1e-6..1e21).contains(&size) {

@@ -1,11 +1,11 @@
 //! The HTTP API on port 8500: registration, queries, and the console.
 //!
-//! One file per API group; each adds its paths to `routes::Routes`. A handler takes checked
-//! values from `extract`, asks [`herald_api`], and answers through `json`, `reply` and
-//! `error`. Services of this node belong to another part; this one only translates.
+//! Each endpoint group has a module that adds its paths to `routes::Routes`. A handler takes
+//! validated values from `extract`, calls [`crate::api`], and responds through `json`, `reply` and
+//! `error`. This node's services are owned by another component; the handlers only translate.
 //!
-//! **Invariant**: body, header, connections and every wait have a bound, on every path.
-//! **Invariant**: a request that is answered 4xx has changed nothing.
+//! **Invariant**: bodies, headers, connections and all waits are bounded on every path.
+//! **Invariant**: a request that gets a 4xx response has changed nothing.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,94 +52,95 @@ use server::{body, in_process};
 pub use ui::Config as ConsoleConfig;
 
 keys! {
-    /// Where to listen, and the bounds of what clients may do.
+    /// Listen addresses and client limits of the HTTP server.
     #[derive(Clone, Debug)]
     pub struct Config {
         /// Addresses to listen on (`client_addr` or `addresses.http`, with `ports.http`). Port 0
-        /// takes a free one: see [`Handle::addresses`].
+        /// picks a free port; see [`Handle::addresses`].
         listen: Vec<SocketAddr> = vec![SocketAddr::from(([127, 0, 0, 1], 8500))]
             => derived::<Vec<_>>().shown_as("HTTPAddrs", |all| all.iter().map(url).collect()),
-        /// Host names that clients may use on a loopback address, besides those of this machine.
-        /// Web pages of these hosts may also write.
+        /// Host names that clients may use on a loopback address, in addition to this machine's own
+        /// names. Web pages served from these hosts may also send writes.
         allowed_hosts: Vec<String>
             => key_with("http_config.allowed_hosts", |all| all.list(domain)),
-        /// Serves the console at `/ui/`. `ui_config.enabled` is another spelling.
+        /// Serves the web console at `/ui/`. `ui_config.enabled` is an alias.
         ui: bool => key("ui").shown("EnableUI"),
-        /// The settings of the console.
+        /// The console's settings.
         console: ConsoleConfig => part(),
-        /// Longest request body, in octets; past it 413.
+        /// Maximum size of a request body, in bytes. Larger bodies get 413.
         body_octets_max: usize = 2 * 1024 * 1024,
-        /// Time in which a whole body must arrive; past it 408.
+        /// Time allowed for a whole request body to arrive. Slower requests get 408.
         body_deadline: Duration = Duration::from_secs(30),
-        /// Octets of bodies in memory over all requests; past it 503.
+        /// Maximum bytes buffered for all request bodies together. Further requests get 503.
         bodies_octets_max: usize = 256 * 1024 * 1024,
-        /// Bytes of responses to reads that clients have yet to receive, of which one address may
-        /// have half; past it 503.
+        /// Maximum bytes of read responses that clients have yet to receive; one address may use
+        /// half. Further requests get 503.
         max_response_bytes: usize = 256 * 1024 * 1024,
-        /// Longest request header, at least 8,192 octets; past it 431.
+        /// Maximum size of a request header, at least 8,192 bytes. Larger headers get 431.
         header_octets_max: usize = 65_536,
-        /// Most header fields; past it 431.
+        /// Maximum number of header fields. Requests with more get 431.
         header_fields_max: usize = 100,
-        /// Time in which a whole header must arrive; past it 408.
+        /// Time allowed for a whole request header to arrive. Slower requests get 408.
         header_deadline: Duration = Duration::from_secs(10),
-        /// Time between requests after which a connection is closed.
+        /// Idle time between requests after which a connection is closed.
         idle_deadline: Duration = Duration::from_secs(120),
-        /// Time in which a client may take nothing of its answer before the connection is closed.
+        /// How long a client may stall reading its response before the connection is closed.
         write_deadline: Duration = Duration::from_secs(30),
-        /// Connections in all; past it 503.
+        /// Maximum number of connections. Further connections get 503.
         connections_max: usize = CONNECTIONS_MAX,
-        /// Most HTTP connections of one client address; one more gets 429. 0 leaves only the limit
-        /// on all connections. Default: 200, and 4,096 for a loopback address.
+        /// Maximum number of HTTP connections from one client address; further connections get 429.
+        /// With 0, only the overall connection limit applies. Default: 200, and 4,096 for a
+        /// loopback address.
         client_connections_max: ClientLimit = ClientLimit { remote: 200, loopback: 4_096 }
             => key_with("limits.http_max_conns_per_client", |field| {
                 let count = field.integer(0..=1_000_000)?;
                 Some(ClientLimit::uniform(if count == 0 { CONNECTIONS_MAX } else { count }))
             }).reloads().shown_as("HTTPMaxConnsPerClient", |limit| limit.remote.into()),
-        /// Any time above zero lets Prometheus read the metrics. The agent keeps them for as long
-        /// as it runs, whatever the time.
+        /// Any duration above zero enables metrics in Prometheus format. The agent retains metrics
+        /// for as long as it runs, regardless of this value.
         prometheus_retention: Duration = Duration::from_secs(24 * 3_600)
             => key("telemetry.prometheus_retention_time")
                 .shown_as("Telemetry.PrometheusRetentionTime", time),
-        /// Time for requests in progress when the agent stops.
+        /// Grace period for requests in flight when the agent stops.
         drain: Duration = Duration::from_secs(1),
-        /// Sockets that are taken where one is at an address to listen on.
+        /// Inherited sockets, used instead of binding where one matches a listen address.
         sockets: Sockets,
     }
 }
 
 const CONNECTIONS_MAX: usize = 8_192;
 
-/// The parts that the API speaks to.
+/// The components that the HTTP handlers call.
 #[derive(Clone)]
 pub struct Dependencies {
-    /// Shared state.
+    /// Reads and writes of the replicated state.
     pub api: Api,
     /// Services and checks of this node.
     pub local: Local,
-    /// The agent.
+    /// Control of the running agent.
     pub control: Arc<dyn Control>,
-    /// Explains the answers of this agent's DNS; `None` where that is off.
+    /// Explains this agent's DNS answers. `None` if DNS is disabled.
     pub explainer: Option<Explainer>,
-    /// The pools of this agent; `None` where the API stands without an agent that is in any.
+    /// This agent's gossip pools. `None` if the API runs without gossip.
     pub membership: Option<Membership>,
-    /// Events for this agent.
+    /// User events received by this agent.
     pub events: Events,
 }
 
-/// The API does not start. Nothing is left listening.
+/// The HTTP server failed to start. No listener is left open.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// An address cannot be listened on; another program may have it.
+    /// An address could not be bound, possibly because another program is using it.
     #[error("http cannot listen on {address} (tcp): {source}")]
     Listen {
-        /// Address and port asked for.
+        /// The requested address and port.
         address: SocketAddr,
-        /// What the system says.
+        /// The operating system's error.
         source: std::io::Error,
     },
 }
 
-/// A started API. It runs until its [`Tasks`] stop.
+/// Handle to the running HTTP server, which runs until its [`Tasks`] stop.
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: Vec<SocketAddr>,
@@ -148,26 +149,27 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Addresses listened on, in the order of [`Config::listen`], with the ports they got.
+    /// Returns the bound addresses with their actual ports, in the order of [`Config::listen`].
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Gives the client for parts of this agent. It needs no port, and no limit of connections counts it.
+    /// Returns the in-process client for other components of this agent. It needs no port and is
+    /// exempt from connection limits.
     pub fn client(&self) -> &HttpClient {
         &self.client
     }
 
-    /// Bounds the connections of one client address from now on; those that are open stay.
+    /// Sets the connection limit per client address. Open connections are not affected.
     pub fn set_client_connections_max(&self, limit: ClientLimit) {
         self.clients.set_limit(limit);
     }
 }
 
-/// Listens on every address and serves the API in the background.
+/// Binds every listen address and serves the API in the background.
 ///
 /// # Errors
-/// [`StartError`].
+/// [`StartError`] if an address cannot be bound.
 pub async fn start(
     config: Config,
     dependencies: Dependencies,
@@ -192,7 +194,7 @@ pub async fn start(
             deadline: config.body_deadline,
         },
         bodies: body::Budget::new(config.bodies_octets_max),
-        // How many may in all, the log knows itself.
+        // The log monitor enforces the overall subscriber limit itself.
         listeners: Clients::new(usize::MAX, Arc::new(monitor::OF_ADDRESS_MAX.into())),
         turns: Turns::default(),
         refusals: refusals::Refusals::new(),

@@ -5,16 +5,17 @@ use std::borrow::Cow;
 use super::error::ApiError;
 pub(crate) use herald_base::document::{cut, shown};
 
-/// Parameters in their order. Names are matched exactly; the first of several wins, unless a
-/// parameter may be repeated.
+/// Query parameters in request order. Names are case-sensitive. The first occurrence wins, unless
+/// the parameter is repeatable.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads `a=1&b&c=%20+`: `+` is a space, a name without `=` has the empty value.
+    /// Parses a string such as `a=1&b&c=%20+`. `+` is a space, and a name without `=` has an empty
+    /// value.
     ///
     /// # Errors
-    /// 400: an escape that is none, or octets that are no UTF-8.
+    /// 400: an escape is malformed, or the result is not UTF-8.
     pub(crate) fn parse(text: &str) -> Result<Self, ApiError> {
         let pairs = text.split(['&', ';']).filter(|pair| !pair.is_empty());
         let decoded = pairs.map(|pair| {
@@ -24,17 +25,17 @@ impl Query {
         decoded.collect::<Result<_, _>>().map(Self)
     }
 
-    /// The first value of `name`; empty where it has none.
+    /// Returns the first value of `name`, which is empty for a parameter without `=`.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.all(name).next()
     }
 
-    /// The first value of `name`, unless it is empty.
+    /// Returns the first value of `name`, unless it is empty.
     pub(crate) fn get_filled(&self, name: &str) -> Option<&str> {
         self.get(name).filter(|value| !value.is_empty())
     }
 
-    /// All values of a parameter that may be repeated.
+    /// Returns all values of a repeatable parameter.
     pub(crate) fn all(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0
             .iter()
@@ -42,15 +43,15 @@ impl Query {
             .map(|(_, value)| value.as_str())
     }
 
-    /// Whether `name` is given, with whatever value: `?stale=false` is stale too.
+    /// Returns whether `name` is present, regardless of its value: `?stale=false` is also stale.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.get(name).is_some()
     }
 
-    /// Reads a parameter of digits alone; 0 if it is missing.
+    /// Parses an unsigned integer parameter. Returns 0 if it is missing.
     ///
     /// # Errors
-    /// 400.
+    /// 400: the value is not a `u64` written in digits only.
     pub(crate) fn number(&self, name: &str) -> Result<u64, ApiError> {
         let text = self.get(name).unwrap_or("0");
         let number = text.parse().ok().filter(|_| !text.starts_with('+'));
@@ -62,11 +63,11 @@ impl Query {
         })
     }
 
-    /// A switch: absent or `0`, `f`, `false` is off; present without a value, or `1`, `t`, `true`
-    /// is on (any usual spelling).
+    /// Parses a boolean parameter. It is false if absent or `0`, `f` or `false`, and true if empty
+    /// or `1`, `t` or `true` (in any usual capitalisation).
     ///
     /// # Errors
-    /// 400 `Invalid value for ?name`: anything else.
+    /// 400 `Invalid value for ?name`: any other value.
     pub(crate) fn switch(&self, name: &str) -> Result<bool, ApiError> {
         match self.get(name) {
             None => Ok(false),
@@ -77,7 +78,7 @@ impl Query {
     }
 }
 
-/// A boolean as Go reads it.
+/// Parses a boolean as Go does.
 pub(crate) fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
@@ -95,10 +96,10 @@ fn decode_form(text: &str) -> Result<String, ApiError> {
     decode_percent(&spaced)
 }
 
-/// Replaces `%41` by `A` (RFC 3986 §2.1), once.
+/// Decodes percent escapes such as `%41`, once (RFC 3986 §2.1).
 ///
 /// # Errors
-/// 400: `%` without two hexadecimal digits, or octets that are no UTF-8.
+/// 400: `%` is not followed by two hex digits, or the result is not UTF-8.
 pub(crate) fn decode_percent(text: &str) -> Result<String, ApiError> {
     let mut octets = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

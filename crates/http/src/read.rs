@@ -1,4 +1,4 @@
-//! Serves the reads of the API: turns a query string into a request, and the rows into JSON.
+//! Serves API reads: turns the query string into a request, and the resulting rows into JSON.
 
 use std::time::Duration;
 
@@ -22,10 +22,10 @@ use super::query::Query;
 use super::reply;
 use crate::extract::Context;
 
-/// The name for the asked agent's own node in `?near=`.
+/// The `?near=` value that means this agent's own node.
 const OWN_NODE: &str = "_agent";
 
-/// A GET of the replicated state.
+/// Extractor for a GET request that reads the replicated state.
 pub(crate) struct Get {
     pub(crate) app: Shared,
     pub(crate) context: RequestContext,
@@ -49,7 +49,8 @@ impl FromRequestParts<Shared> for Get {
 }
 
 impl Get {
-    /// Takes `?cached`, which lets the agent answer from memory without a leader or any server.
+    /// Enables support for `?cached`, which lets the agent respond from memory without a leader or
+    /// any server.
     pub(crate) fn cacheable(mut self) -> Result<Self, ApiError> {
         if !self.query.has("cached") {
             return Ok(self);
@@ -70,7 +71,8 @@ impl Get {
         Ok(self)
     }
 
-    /// Gives the consistency that the response names. As in Consul, `?cached` does not change it.
+    /// Returns the consistency level to report in the response. As in Consul, `?cached` does not
+    /// change it.
     pub(crate) fn named_consistency(&self) -> Consistency {
         match self.context.cache {
             Some(_) if !self.query.has("stale") => Consistency::Default,
@@ -78,7 +80,7 @@ impl Get {
         }
     }
 
-    /// Gives the rest of the path, which must name `what`.
+    /// Returns the path after the route's prefix, or a `Missing {what}` error if it is empty.
     pub(crate) fn tail(&self, what: &str) -> Result<&str, ApiError> {
         if self.tail.is_empty() {
             return Err(ApiError::bad_request(format!("Missing {what}")));
@@ -86,7 +88,7 @@ impl Get {
         Ok(&self.tail)
     }
 
-    /// Makes a request about the whole datacenter.
+    /// Builds a request for the whole datacenter.
     pub(crate) fn datacenter(&self) -> Result<DatacenterRequest<'_>, ApiError> {
         let all = self.selectors()?;
         Ok(DatacenterRequest {
@@ -97,7 +99,7 @@ impl Get {
         })
     }
 
-    /// Makes a request about the node in the path.
+    /// Builds a request for the node named in the path.
     pub(crate) fn node(&self) -> Result<NodeRequest<'_>, ApiError> {
         Ok(NodeRequest {
             options: self.selectors()?.options,
@@ -106,7 +108,7 @@ impl Get {
         })
     }
 
-    /// Makes a request about the service in the path.
+    /// Builds a request for the service named in the path.
     pub(crate) fn service(&self) -> Result<ServiceRequest<'_>, ApiError> {
         Ok(ServiceRequest {
             service_name: self.tail("service name")?.into(),
@@ -114,7 +116,7 @@ impl Get {
         })
     }
 
-    /// Answers with the rows of a read.
+    /// Executes a read and responds with its rows as JSON.
     pub(crate) fn answer<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
@@ -128,7 +130,7 @@ impl Get {
         })
     }
 
-    /// Answers with the JSON that `encoder` makes of the rows.
+    /// Executes a read and responds with the JSON that `encoder` produces from its rows.
     pub(crate) fn answer_with<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
@@ -141,7 +143,7 @@ impl Get {
         }
     }
 
-    /// Carries a read out. A long poll ends when the agent stops.
+    /// Executes a read. A blocking query fails when the agent stops.
     pub(crate) fn read<'a, M: Read>(
         &'a self,
         request: &M::Request<'_>,
@@ -163,7 +165,7 @@ impl Get {
         }
     }
 
-    /// Adds the headers of a read to the response that `encoder` makes of its rows.
+    /// Encodes the rows with `encoder` and adds the read headers to the response.
     pub(crate) async fn respond<M: Read>(
         &self,
         answer: Answer<M>,
@@ -174,14 +176,14 @@ impl Get {
         Ok(self.marked(response.map_err(ApiError::of_read)??, meta))
     }
 
-    /// Adds the headers of a read.
+    /// Adds the index, consistency, address translation and cache headers to `response`.
     pub(crate) fn marked(&self, mut response: Response, meta: ReadMeta) -> Response {
         reply::mark(response.headers_mut(), meta, self.named_consistency());
         if self.app.api.translates() {
             reply::mark_translating(response.headers_mut());
         }
         if self.context.cache.is_some() {
-            // A server's own state is a cache that has everything.
+            // A server's own state acts as a cache that always hits.
             let api = &self.app.api;
             let is_own_state = api.known_servers().is_none() && !api.is_foreign(&self.context);
             let age = meta.cache_age.or(is_own_state.then_some(meta.last_contact));
@@ -190,7 +192,7 @@ impl Get {
         response
     }
 
-    /// Makes a request about instances, without the name of a service.
+    /// Builds a service request from the query parameters, leaving the service name empty.
     pub(crate) fn selectors(&self) -> Result<ServiceRequest<'_>, ApiError> {
         let datacenter = self
             .context
@@ -205,7 +207,7 @@ impl Get {
     }
 }
 
-/// Serves a lookup at a server of this datacenter. Its answer has no index.
+/// Serves a lookup on a server of the local datacenter. The response has no index.
 pub(crate) async fn look_up<M: Lookup>(
     State(app): State<Shared>,
     Token(token): Token,
@@ -217,7 +219,8 @@ pub(crate) async fn look_up<M: Lookup>(
     Ok(Json(app.api.look_up::<M>(&context).await?))
 }
 
-/// Reads a `Cache-Control` header; `None` if an age is no number. Unknown directives are ignored.
+/// Parses a `Cache-Control` header, ignoring unknown directives. Returns `None` if an age is not a
+/// number.
 fn cache_policy(header: &str) -> Option<CachePolicy> {
     let seconds = |text: &str| {
         let seconds = text.parse::<i64>().ok()?.try_into().unwrap_or(0);
@@ -235,7 +238,7 @@ fn cache_policy(header: &str) -> Option<CachePolicy> {
     Some(policy)
 }
 
-/// Reads `tag`, `node-meta`, `passing`, `filter` and `near`.
+/// Parses `tag`, `node-meta`, `passing`, `filter` and `near`.
 fn selectors<'a>(
     query: &'a Query,
     own_node: &'a str,
@@ -268,7 +271,7 @@ fn selectors<'a>(
             ..QuerySource::default()
         },
         health_filter: health as i64,
-        // Only `?passing` leaves out the instances of doubted nodes.
+        // Only `?passing` excludes instances on nodes marked unreachable.
         doubted: !passing,
         options: QueryOptions {
             filter: query.get("filter").unwrap_or_default().into(),

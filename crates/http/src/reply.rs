@@ -1,4 +1,4 @@
-//! Answers of reads of shared state: the headers that blocking queries hang on.
+//! Response headers for reads of replicated state, which blocking queries depend on.
 
 use std::time::Duration;
 
@@ -16,12 +16,12 @@ const CONSISTENCY: HeaderName = HeaderName::from_static("x-consul-effective-cons
 const CACHE: HeaderName = HeaderName::from_static("x-cache");
 const TRANSLATE: HeaderName = HeaderName::from_static("x-consul-translate-addresses");
 
-/// Says that rows of other datacenters have their WAN addresses.
+/// Adds the header that says rows from remote datacenters carry WAN addresses.
 pub(crate) fn mark_translating(headers: &mut HeaderMap) {
     headers.insert(TRANSLATE, HeaderValue::from_static("true"));
 }
 
-/// Says whether an answer to `?cached` was in the cache, which it was if it has an `age`.
+/// Adds the cache headers for `?cached`: a hit with its `age`, or a miss if that is `None`.
 pub(crate) fn mark_cached(headers: &mut HeaderMap, age: Option<Duration>) {
     headers.insert(
         CACHE,
@@ -30,19 +30,19 @@ pub(crate) fn mark_cached(headers: &mut HeaderMap, age: Option<Duration>) {
     headers.extend(age.map(|age| (AGE, HeaderValue::from(age.as_secs()))));
 }
 
-/// Takes out how consistent the answer is, which reads of some groups do not say.
+/// Removes the consistency header, which some endpoint groups do not send.
 pub(crate) fn without_consistency(mut response: Response) -> Response {
     response.headers_mut().remove(CONSISTENCY);
     response
 }
 
-/// Adds the headers of a read: what it saw, and how fresh that was.
+/// Adds the headers of a successful read: index, freshness and consistency.
 pub(crate) fn mark(headers: &mut HeaderMap, meta: ReadMeta, consistency: Consistency) {
     put(headers, meta.index, meta.known_leader, meta.last_contact);
     headers.insert(CONSISTENCY, HeaderValue::from_static(level(consistency)));
 }
 
-/// Names a consistency as answers do.
+/// Returns the name of a consistency level as it appears in responses.
 pub(crate) fn level(consistency: Consistency) -> &'static str {
     match consistency {
         Consistency::Default => "leader",
@@ -51,12 +51,12 @@ pub(crate) fn level(consistency: Consistency) -> &'static str {
     }
 }
 
-/// Adds the index alone, for answers that come from this agent's own memory.
+/// Adds only the index header, for responses served from this agent's own memory.
 pub(crate) fn mark_index(headers: &mut HeaderMap, index: Index) {
     headers.insert(INDEX, HeaderValue::from(index.0));
 }
 
-/// Says how fresh an answer is that has no index.
+/// Adds the known-leader and last-contact headers, without an index.
 pub(crate) fn mark_freshness(headers: &mut HeaderMap, known_leader: bool, last_contact: Duration) {
     let known = HeaderValue::from_static(if known_leader { "true" } else { "false" });
     let contact = u64::try_from(last_contact.as_millis()).unwrap_or(u64::MAX);
@@ -64,7 +64,7 @@ pub(crate) fn mark_freshness(headers: &mut HeaderMap, known_leader: bool, last_c
     headers.insert(LAST_CONTACT, HeaderValue::from(contact));
 }
 
-/// Adds the headers of a read that failed.
+/// Adds the headers of a failed read.
 pub(crate) fn mark_failed_read(headers: &mut HeaderMap) {
     put(headers, Index(1), false, Duration::ZERO);
 }

@@ -1,4 +1,4 @@
-//! Which handler answers which path and method, and what holds for all of them.
+//! The route table, and the middleware that wraps every route.
 
 use std::convert::Infallible;
 use std::io::Write as _;
@@ -33,27 +33,27 @@ use crate::server::body;
 
 const NAMESPACE: HeaderName = HeaderName::from_static("x-consul-namespace");
 const NO_SNIFF: HeaderName = HeaderName::from_static("x-content-type-options");
-/// Tells clients what a token without rules may do. Without access control it may do everything.
+/// Reports the default ACL policy. Without ACLs, everything is allowed.
 const DEFAULT_POLICY: HeaderName = HeaderName::from_static("x-consul-default-acl-policy");
 const READ: &str = "OPTIONS,GET";
 const WRITE: &str = "OPTIONS,PUT";
-/// Longer bodies are compressed and indented on a thread that may block.
+/// Larger bodies are indented and compressed on a blocking thread.
 const QUICK_OCTETS_MAX: usize = 64 * 1024;
 
-/// A function that adds the paths of a group, and the resource that guards them.
+/// A function that adds a group's routes, and the resource that callers need permission on.
 pub(crate) type Group = (fn(Routes) -> Routes, Option<Resource>);
 
-/// The routes of all API groups: each group adds its own.
+/// A router builder to which each endpoint group adds its routes.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     router: Router<Shared>,
-    /// Each path with its methods, for the reference.
+    /// Each path with its methods, for generating the API reference.
     #[cfg(test)]
     pub(super) listed: Vec<(String, &'static str)>,
 }
 
 impl Routes {
-    /// A read at exactly `path`: GET and HEAD.
+    /// Routes GET and HEAD for exactly `path`.
     pub(crate) fn read<H, T>(self, path: &str, handler: H) -> Self
     where
         H: Handler<T, Shared>,
@@ -62,8 +62,8 @@ impl Routes {
         self.add(path, get(handler), READ)
     }
 
-    /// A read of everything below `prefix`, which ends in a slash; what follows the prefix is the
-    /// [`Tail`], possibly empty.
+    /// Routes GET and HEAD for every path under `prefix`, which ends in a slash. The remainder,
+    /// possibly empty, is the [`Tail`].
     pub(crate) fn read_below<H, T>(self, prefix: &str, handler: H) -> Self
     where
         H: Handler<T, Shared>,
@@ -72,7 +72,7 @@ impl Routes {
         self.methods_below(prefix, get(handler), READ)
     }
 
-    /// A write at exactly `path`: PUT.
+    /// Routes PUT for exactly `path`.
     pub(crate) fn write<H, T>(self, path: &'static str, handler: H) -> Self
     where
         H: Handler<T, Shared>,
@@ -81,7 +81,8 @@ impl Routes {
         self.add(path, put(handler), WRITE)
     }
 
-    /// A write to everything below `prefix`, which ends in a slash, with a [`Tail`].
+    /// Routes PUT for every path under `prefix`, which ends in a slash. The remainder is the
+    /// [`Tail`].
     pub(crate) fn write_below<H, T>(self, prefix: &'static str, handler: H) -> Self
     where
         H: Handler<T, Shared>,
@@ -90,7 +91,7 @@ impl Routes {
         self.methods_below(prefix, put(handler), WRITE)
     }
 
-    /// Several methods at exactly `path`; `allow` lists them.
+    /// Routes several methods for exactly `path`. `allow` is the value of the `Allow` header.
     pub(crate) fn methods(
         self,
         path: &'static str,
@@ -100,18 +101,20 @@ impl Routes {
         self.add(path, methods, allow)
     }
 
-    /// Several methods for everything below `prefix`, which ends in a slash, with a [`Tail`].
+    /// Routes several methods for every path under `prefix`, which ends in a slash. The remainder
+    /// is the [`Tail`].
     pub(crate) fn methods_below(
         self,
         prefix: &str,
         methods: MethodRouter<Shared, Infallible>,
         allow: &'static str,
     ) -> Self {
+        // A wildcard does not match an empty tail, so the bare prefix needs its own route.
         self.add(prefix, methods.clone(), allow)
             .add(&format!("{prefix}{{*tail}}"), methods, allow)
     }
 
-    /// Makes the whole service of these routes and those of `groups`.
+    /// Builds the router from these routes and those of `groups`.
     pub(crate) fn finish(self, groups: &[Group], app: Shared) -> Router {
         let wrap = |routes: Self, guard| {
             routes
@@ -154,8 +157,8 @@ fn method_not_allowed(method: &Method, allow: &'static str) -> Response {
     response
 }
 
-/// Does for every known path what is the same for all: bounds, namespaces, rights, then indentation,
-/// compression and headers of the answer.
+/// Middleware for every route. Checks the body size, namespace and permissions before the handler
+/// runs, then indents and compresses the response and adds the common headers.
 async fn around(
     State((app, guard)): State<(Shared, Option<Resource>)>,
     tail: Result<RawPathParams, RawPathParamsRejection>,
@@ -193,7 +196,8 @@ async fn around(
     response
 }
 
-/// Demands the right to read all of `guard` for a GET, and the right to change it for other methods.
+/// Requires read permission on all of `guard` for safe methods such as GET, and write permission
+/// for others.
 fn authorize(
     app: &Shared,
     guard: Option<Resource>,
@@ -214,8 +218,8 @@ fn authorize(
     Ok(())
 }
 
-/// Namespaces other than the default one do not exist; the header is not accepted at all. Neither is
-/// a partition.
+/// Rejects any namespace but the default one, the namespace header with any value, and any
+/// partition.
 fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError> {
     let is_given = |key: &&&str| query.get_filled(key).is_some();
     let names_other = |key: &&str| query.get_filled(key).is_some_and(|name| name != "default");
@@ -233,13 +237,14 @@ fn validate_namespace(query: &Query, headers: &HeaderMap) -> Result<(), ApiError
     )))
 }
 
-/// Indents JSON and compresses, as asked for.
+/// Indents a JSON response and compresses it, as requested.
 async fn reshape(response: Response, pretty: bool, zip: bool) -> Response {
     let is_json = response.headers().get(CONTENT_TYPE) == Some(&json::MEDIA_TYPE);
     let pretty = pretty && is_json;
     let zip = zip && !response.headers().contains_key(CONTENT_ENCODING);
     let (mut parts, body) = response.into_parts();
     let whole = axum::body::HttpBody::size_hint(&body).exact();
+    // Streams have no known length and pass through unchanged, as do empty bodies.
     if !(pretty || zip) || whole.is_none_or(|octets| octets == 0) {
         return Response::from_parts(parts, body);
     }
@@ -280,7 +285,7 @@ async fn reshape(response: Response, pretty: bool, zip: bool) -> Response {
     Response::from_parts(parts, Body::from(octets))
 }
 
-/// Compresses octets in memory.
+/// Compresses bytes in memory.
 pub(super) fn gzip(octets: &[u8], level: Compression) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::with_capacity(octets.len() / 4), level);
     encoder
@@ -290,8 +295,8 @@ pub(super) fn gzip(octets: &[u8], level: Compression) -> Bytes {
         .into()
 }
 
-/// Whether `Accept-Encoding` (RFC 9110 §12.5.3) names gzip with a weight above zero. Other
-/// codings are never needed: uncompressed answers are always acceptable here.
+/// Returns whether `Accept-Encoding` (RFC 9110 §12.5.3) lists gzip with a weight above zero. No
+/// other coding is needed, since an uncompressed response is always considered acceptable.
 pub(super) fn accepts_gzip(headers: &HeaderMap) -> bool {
     headers
         .get_all(ACCEPT_ENCODING)

@@ -7,49 +7,50 @@ use herald_base::document::keys;
 use herald_raft::{Peer, ServerId};
 use herald_types::{Datacenter, Node};
 
-/// Whose server this is.
+/// Settings of the node reconciler.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This agent's node, as it is created if it is missing.
+    /// This agent's node, which is created if it is missing.
     pub node: Node,
-    /// Its datacenter; members of others have no entry.
+    /// The local datacenter. Members of other datacenters get no node.
     pub datacenter: Datacenter,
-    /// Time between two looks where no member changes, and the longest pause after failures; not zero.
-    /// Nodes that the pool does not know go no earlier than this long after the start. Default 60 s.
+    /// Interval between reconciliations while no member changes, and the maximum retry backoff.
+    /// Must not be zero. Nodes unknown to the pool are removed no earlier than this long after the
+    /// start. Default 60 s.
     pub interval: Duration,
 }
 
-/// This server, as a part of the cluster that it is to be in.
+/// The local server's identity and cluster settings.
 #[derive(Clone, Debug)]
 pub struct OwnServer {
-    /// Its id.
+    /// The server ID.
     pub id: ServerId,
-    /// Its name and where it takes connections of others.
+    /// The server's name and RPC address.
     pub peer: Peer,
-    /// Its datacenter; servers of others are in other clusters.
+    /// The local datacenter. Servers of other datacenters belong to other clusters.
     pub datacenter: Datacenter,
-    /// Whether it founds a cluster alone if it is in none.
+    /// Whether to bootstrap a single-server cluster if this server is in none.
     pub bootstrap: bool,
-    /// Servers to wait for before it founds one with them; 0 if it founds none that way.
+    /// Number of servers to wait for before bootstrapping with them. 0 disables this.
     pub expect: u32,
-    /// Whether it has addresses to join, so that there may be a cluster that it does not see yet.
+    /// Whether join addresses are configured, so that a cluster may exist that it has not seen yet.
     pub joins: bool,
-    /// The rules for voters while it leads.
+    /// The rules for managing voters while this server leads.
     pub autopilot: Autopilot,
 }
 
 keys! {
-    /// The rules by which a leader gives and takes votes.
+    /// The rules by which the leader promotes and removes voters.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Autopilot {
-        /// Time for which a new server must keep up with the log before it votes.
+        /// How long a new server must keep up with the log before it becomes a voter.
         stabilization: Duration = Duration::from_secs(10)
             => key("autopilot.server_stabilization_time")
                 .shown_as("AutopilotServerStabilizationTime", time),
-        /// Removes dead servers from the voters where that lowers the quorum.
+        /// Removes dead servers from the voters when that lowers the quorum.
         removes_dead: bool = true
             => key("autopilot.cleanup_dead_servers").shown("AutopilotCleanupDeadServers"),
-        /// Fewest voters that the removal of dead servers leaves. It must be odd; 0 and 1 mean the
+        /// Minimum number of voters left after removing dead servers. Must be odd; 0 and 1 mean the
         /// default.
         voters_min: usize = 3
             => key_with("autopilot.min_quorum", quorum).shown("AutopilotMinQuorum"),

@@ -1,4 +1,4 @@
-//! Runs work for as long as this server leads.
+//! Runs a task for as long as this server is the leader.
 
 use std::time::Duration;
 
@@ -7,13 +7,14 @@ use herald_raft::Raft;
 use herald_store::{Command, Operation};
 use herald_types::RequestContext;
 
-/// Operations in one command of a duty: bounds its size in the log.
+/// Maximum operations in one command of a duty, which bounds the size of its log entry.
 pub(super) const OPERATIONS_MAX: usize = 128;
 
-/// Pause before a duty tries again what it could not [`propose`].
+/// Delay before a duty retries after [`propose`] has failed.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
 
-/// Commits an operation that no later leader may take on; `None` if that fails.
+/// Commits an operation under this leadership only; it is never forwarded to a later leader.
+/// Returns `None` on failure.
 pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
     let context = RequestContext {
         leader_only: true,
@@ -23,9 +24,9 @@ pub(super) async fn propose(raft: &Raft, operation: Operation) -> Option<()> {
     raft.propose(&context, command).await.ok().map(drop)
 }
 
-/// Work that only the leader does.
+/// A task that runs only on the leader.
 pub(super) trait Duty: Sized + Send + 'static {
-    /// Works during one leadership. The future is dropped when that ends.
+    /// Runs during one leadership. The future is dropped when leadership is lost.
     fn lead(&mut self) -> impl Future<Output = ()> + Send;
 
     /// Cleans up after a leadership.
@@ -33,7 +34,7 @@ pub(super) trait Duty: Sized + Send + 'static {
         async {}
     }
 
-    /// Does the duty each time that this server leads.
+    /// Spawns a task that runs the duty whenever this server becomes the leader.
     fn start(mut self, raft: &Raft, tasks: &Tasks) {
         let mut status = raft.status_changed();
         tasks.spawn(async move {

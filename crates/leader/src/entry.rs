@@ -3,10 +3,10 @@
 use herald_gossip::tags::Server;
 use herald_types::{Check, CheckType, Member, Meta, SERF_HEALTH, SERVERS_SERVICE, Service, Status};
 
-/// A key of the metadata by which [`is_servers_service`] knows what is kept here.
+/// The metadata key by which [`is_servers_service`] recognises the leader's registration.
 const RAFT_VERSION: &str = "raft_version";
 
-/// The check that every member has.
+/// Builds the `serfHealth` check that every member has.
 pub(super) fn health(alive: bool) -> Check {
     let (status, output) = if alive {
         (Status::Passing, "Agent alive and reachable")
@@ -26,7 +26,7 @@ pub(super) fn health(alive: bool) -> Check {
     }
 }
 
-/// The service that every server has.
+/// Builds the `consul` service that every server has.
 pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
     let [least, greatest, spoken, ..] = member.versions;
     let meta = [
@@ -46,7 +46,7 @@ pub(super) fn servers_service(member: &Member, server: &Server) -> Service {
     }
 }
 
-/// Whether the leader registered `service` for a server; a user may register the same name.
+/// Returns whether the leader registered `service` for a server. A user may register the same name.
 pub(super) fn is_servers_service(service: &Service) -> bool {
     service.name.as_str() == SERVERS_SERVICE && service.meta.get(RAFT_VERSION).is_some()
 }

@@ -1,4 +1,4 @@
-//! Servers as gossip shows them, for the tests of who founds a cluster and who votes.
+//! Gossip members for the bootstrap and voter tests.
 
 use std::net::SocketAddr;
 
@@ -8,12 +8,12 @@ use herald_types::{Member, MemberStatus, NodeId};
 
 use super::{Autopilot, OwnServer};
 
-/// The id of the server with this number.
+/// Returns the ID of server `number`.
 pub(super) fn id(number: u8) -> ServerId {
     ServerId(number.into())
 }
 
-/// Its name and address.
+/// Returns the name and address of server `number`.
 pub(super) fn peer(number: u8) -> Peer {
     Peer {
         name: format!("s{number}"),
@@ -21,7 +21,7 @@ pub(super) fn peer(number: u8) -> Peer {
     }
 }
 
-/// It, from within.
+/// Returns server `number` as the local server.
 pub(super) fn own(number: u8, expect: u32) -> OwnServer {
     OwnServer {
         id: id(number),
@@ -34,7 +34,7 @@ pub(super) fn own(number: u8, expect: u32) -> OwnServer {
     }
 }
 
-/// It, as others see it.
+/// Returns server `number` as a gossip member.
 pub(super) fn server(number: u8, expect: u32) -> Member {
     let agent = Agent {
         node: "any".parse().unwrap(),
@@ -60,18 +60,18 @@ pub(super) fn server(number: u8, expect: u32) -> Member {
     }
 }
 
-/// The member with a tag.
+/// Sets a tag on the member.
 pub(super) fn with(mut member: Member, name: &str, value: &str) -> Member {
     std::sync::Arc::make_mut(&mut member.tags).insert(name.to_owned(), value.to_owned());
     member
 }
 
-/// The member with another status.
+/// Sets the member's status.
 pub(super) fn now(member: Member, status: MemberStatus) -> Member {
     Member { status, ..member }
 }
 
-/// The same, but of Consul.
+/// Turns the member into a Consul server.
 pub(super) fn foreign(mut member: Member) -> Member {
     std::sync::Arc::make_mut(&mut member.tags).remove("impl");
     member

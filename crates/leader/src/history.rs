@@ -1,6 +1,7 @@
-//! Starts the history once every server can keep it, and enters each leadership into it.
+//! Enables the history once every server supports it, and records each leadership in it.
 //!
-//! **Invariant**: no command gets a time while a server of the cluster may be unable to read one.
+//! **Invariant**: no command is timestamped while any server in the cluster may be unable to read
+//! timestamps.
 
 use herald_base::task::Tasks;
 use herald_raft::Raft;
@@ -11,7 +12,8 @@ use herald_types::NodeName;
 use super::duty::{Duty, RETRY, propose};
 use super::members::{Members, all_can_apply};
 
-/// Has this server put the time into commands while it leads, and name itself after each election.
+/// Makes this server timestamp commands while it leads, and record its leadership after each
+/// election.
 pub fn start_history(members: impl Members, reader: Reader, raft: &Raft, tasks: &Tasks) {
     raft.stamp_commands_if(move |status| {
         reader.state().history.count() > 0 || all_can_apply(KIND_LEAD, status, &members.members())

@@ -1,14 +1,14 @@
-//! The duties of the server that leads, and the founding of a cluster (`bootstrap`).
+//! The leader's background duties, and cluster `bootstrap`.
 //!
-//! | duty | keeps |
+//! | duty | purpose |
 //! |---|---|
-//! | `nodes` | a node with `serfHealth` for each member |
-//! | `voters` | the servers of the pool in the Raft cluster |
-//! | `doubts` | unreachable agents out of the answers |
-//! | `history` | the time in commands, and each leadership in the history |
-//! | `zone` | the serial of the transferred zone above those of the secondaries |
+//! | `nodes` | maintains a node with `serfHealth` for each member |
+//! | `voters` | keeps the Raft membership in line with the servers in the pool |
+//! | `reachability` | marks unreachable agents, which removes them from answers |
+//! | `history` | timestamps commands, and records each leadership in the history |
+//! | `zone` | keeps the serial of the transferred zone above those of the secondaries |
 //!
-//! A new duty implements `duty::Duty`, and gets a line in [`start`].
+//! To add a duty, implement `duty::Duty` and start it in [`start`].
 
 mod bootstrap;
 mod config;
@@ -34,12 +34,12 @@ use herald_base::task::Tasks;
 use herald_raft::Raft;
 use herald_store::Reader;
 
-/// Starts the duties that keep the replicated state.
+/// Starts the duty that reconciles the catalog with the gossip members.
 pub fn start(config: Config, members: impl Members, reader: Reader, raft: &Raft, tasks: &Tasks) {
     nodes::Reconciler::new(config, members, reader, raft.clone()).start(raft, tasks);
 }
 
-/// Founds a cluster if this server is to, and starts the duty that keeps its voters.
+/// Bootstraps a cluster if so configured, and starts the duty that manages the voters.
 pub fn start_servers(own: OwnServer, members: impl Members + Clone, raft: &Raft, tasks: &Tasks) {
     tasks.spawn(bootstrap::run(own.clone(), members.clone(), raft.clone()));
     let voters = voters::Voters {

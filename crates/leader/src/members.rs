@@ -12,25 +12,26 @@ use herald_types::{Datacenter, Member, MemberStatus};
 
 use super::config::OwnServer;
 
-/// Where members are read.
+/// A source of gossip members.
 pub trait Members: Send + Sync + 'static {
-    /// All members, as last published.
+    /// Returns all members, as last published.
     fn members(&self) -> Arc<[Member]>;
 
-    /// Changes whenever they do.
+    /// Returns a receiver that is notified whenever the members change.
     fn members_changed(&self) -> watch::Receiver<u64>;
 
-    /// Whether an agent of this name, which is no member now, was one.
+    /// Returns whether an agent of this name, which is not a member now, used to be one.
     fn was_member(&self, _name: &str) -> bool {
         false
     }
 
-    /// Whether none of them has been heard for so long that this agent is cut off, if any is there.
+    /// Returns whether there are other members but none has been heard for so long that this agent
+    /// must be partitioned.
     fn is_silent(&self) -> bool {
         false
     }
 
-    /// Whether `member` answers a ping within a second, whatever its status is.
+    /// Returns whether `member` answers a ping within a second, whatever its status.
     fn answers(&self, _member: &Member) -> impl Future<Output = bool> + Send {
         async { false }
     }
@@ -54,7 +55,7 @@ impl Members for Pool {
     }
 }
 
-/// Members that never change: those of an agent without a pool.
+/// A fixed member list, for an agent without a pool.
 impl Members for Arc<[Member]> {
     fn members(&self) -> Self {
         Self::clone(self)
@@ -64,8 +65,8 @@ impl Members for Arc<[Member]> {
     }
 }
 
-/// The newest kind of operation that every server of a datacenter can apply. One that has failed may
-/// come back.
+/// Returns the newest operation kind that every server of a datacenter can apply. Failed servers
+/// count, since they may come back.
 pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
     let servers = members.iter().filter_map(tags::Server::of);
     let servers = servers
@@ -74,25 +75,26 @@ pub fn newest_kind(datacenter: &Datacenter, members: &[Member]) -> u16 {
     kinds.min().unwrap_or(store::KIND_NEWEST)
 }
 
-/// Whether each server of the cluster is known to apply operations of this kind. One that gossip does
-/// not know counts as unable: just after a start, gossip knows nobody.
+/// Returns whether every server in the cluster is known to support operations of this kind. A
+/// server unknown to gossip counts as unsupported, since gossip knows no members just after
+/// startup.
 pub(super) fn all_can_apply(kind: u16, status: &Status, members: &[Member]) -> bool {
     let servers = members.iter().filter_map(tags::Server::of);
     let servers = servers.filter(|it| it.is_herald() && it.status != MemberStatus::Left);
     let (able, older): (Vec<_>, Vec<_>) = servers.partition(|it| it.commands >= Some(kind));
     let is_able = |id| able.iter().any(|it| it.id.map(ServerId::from) == Some(id));
-    // An older server that is not in the cluster yet, or no longer, would be taken in.
+    // An older server outside the cluster counts too, because it would be added.
     older.is_empty() && status.is_initialized() && status.servers.iter().all(|it| is_able(it.id))
 }
 
-/// Waits for a change; for ever once there can be none.
+/// Waits for a change. Never completes once the sender is gone.
 pub(super) async fn changed<T>(changes: &mut watch::Receiver<T>) {
     if changes.changed().await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-/// A server as gossip has it.
+/// A server as seen through gossip.
 pub(super) struct GossipServer {
     pub(super) id: ServerId,
     pub(super) peer: Peer,

@@ -1,7 +1,9 @@
-//! Publishes the zone for secondary name servers: with this leader's settings, and a serial above theirs.
+//! Publishes the zone for secondary name servers, with this leader's settings and a serial above
+//! theirs.
 //!
-//! A secondary ignores a serial below its own, as that of a new or restored cluster may be. No server can
-//! tell that it was restored, so each leadership asks the secondaries and begins the zone anew.
+//! A secondary ignores a serial below its own, which a new or restored cluster may have. A server
+//! cannot detect that it was restored, so each new leader queries the secondaries and republishes
+//! the zone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,26 +24,27 @@ use herald_store::{Operation, Reader};
 use super::duty::{Duty, RETRY, propose};
 use super::members::{Members, all_can_apply, changed};
 
-/// Time between two rounds of questions to the secondaries.
+/// Interval between polls of the secondaries.
 const ROUND: Duration = Duration::from_secs(10);
-/// Longest wait for the serial of a secondary.
+/// Timeout of the SOA query to a secondary.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// Rounds without a serial that are not logged: a new secondary has none until its first transfer.
+/// Failed polls tolerated before a warning. A new secondary has no serial until its first transfer.
 const MISSES_TOLERATED: u32 = 3;
 
-/// The zone as this server's configuration has it.
+/// The zone, according to this server's configuration.
 #[derive(Clone, Debug)]
 pub struct ZoneConfig {
     /// The name of the zone.
     pub domain: String,
-    /// The settings that its records follow.
+    /// The settings that determine its records.
     pub settings: Arc<zone::Settings>,
     /// The secondaries that are notified.
     pub secondaries: Vec<SocketAddr>,
 }
 
-/// Has this server publish the zone while it leads. `config` is `None` while transfer is off.
+/// Makes this server publish the zone while it leads. `config` is `None` while zone transfer is
+/// disabled.
 pub fn start_zone(
     config: watch::Receiver<Option<ZoneConfig>>,
     members: impl Members,
@@ -64,13 +67,14 @@ struct Publisher<M> {
     members: M,
     reader: Reader,
     raft: Raft,
-    /// The rounds in a row in which each secondary has told no serial.
+    /// Consecutive polls in which each secondary returned no serial.
     misses: BTreeMap<SocketAddr, u32>,
 }
 
 impl<M: Members> Duty for Publisher<M> {
     async fn lead(&mut self) {
-        // The secondaries whose serials this leadership has taken into account; `None` until it publishes.
+        // The secondaries whose serials this leader has taken into account. `None` until it first
+        // publishes.
         let mut heard = None;
         loop {
             let config = self.config.borrow_and_update().clone();
@@ -87,7 +91,8 @@ impl<M: Members> Duty for Publisher<M> {
 }
 
 impl<M: Members> Publisher<M> {
-    /// Asks the secondaries, and publishes the zone if need be; `None` if that has to be tried again.
+    /// Polls the secondaries and republishes the zone if needed. Returns `None` if it must be
+    /// retried.
     async fn round(
         &mut self,
         config: &ZoneConfig,
@@ -96,7 +101,8 @@ impl<M: Members> Publisher<M> {
         let answers = self.ask_secondaries(config).await;
         let current = self.reader.peek(|state| state.zone.version().cloned());
         if let (Some(current), Some(heard)) = (&current, &*heard) {
-            // One that was away until now may hold a serial of another history, even a lower one.
+            // A secondary that was unreachable until now may hold a serial from another history,
+            // even a lower one.
             let is_astray = |(address, serial): &(SocketAddr, Serial)| {
                 serial.is_after(current.serial) || !heard.contains(address)
             };
@@ -129,7 +135,7 @@ impl<M: Members> Publisher<M> {
         Some(())
     }
 
-    /// Gives the serials of the secondaries that tell one.
+    /// Returns the serials of the secondaries that report one.
     async fn ask_secondaries(&mut self, config: &ZoneConfig) -> Vec<(SocketAddr, Serial)> {
         let asked = config
             .secondaries
@@ -151,7 +157,7 @@ impl<M: Members> Publisher<M> {
     }
 }
 
-/// Asks a secondary for its serial. TCP keeps forged answers out.
+/// Queries a secondary for its serial, over TCP to prevent spoofed answers.
 async fn serial_at(secondary: SocketAddr, domain: &str) -> Option<Serial> {
     let question = format!("{domain} SOA").parse().ok()?;
     let answer = ask(secondary, Transport::Tcp, &question, ANSWER_WAIT).await;

@@ -1,4 +1,4 @@
-//! What the agent registers and how much it may.
+//! The configuration of local registrations and their limits.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,72 +9,72 @@ use herald_types::{Network, Node};
 use super::{NodeCount, StartError};
 
 keys! {
-    /// What the agent registers and how much it may.
+    /// The configuration of local registrations and their limits.
     #[derive(Clone, Debug)]
     pub struct Config {
         /// This node's own entry; see [`node_entry`](super::node_entry).
         node: Node = node,
-        /// Whether this agent is a server, which keeps the service `consul` by itself.
+        /// Whether this agent is a server, which manages the service `consul` itself.
         server: bool = server,
-        /// Bounds of registrations and checks.
+        /// Limits on registrations and checks.
         limits: Limits => part(),
-        /// When the catalog is told.
+        /// The timing of catalog syncs.
         sync: SyncConfig,
-        /// Where registrations and states of checks are kept; `None` keeps them in memory only.
+        /// Where registrations and check states are persisted; `None` holds them in memory only.
         data_dir: Option<PathBuf> = data_dir,
     }
     pub fn new(node: Node, server: bool, data_dir: Option<PathBuf>);
 }
 
 keys! {
-    /// Bounds of registrations and checks.
+    /// Limits on registrations and checks.
     #[derive(Clone, Debug)]
     pub struct Limits {
-        /// Most services.
+        /// Maximum number of services.
         services_max: usize = 65_536,
-        /// Most checks.
+        /// Maximum number of checks.
         checks_max: usize = 262_144,
-        /// Most octets that the agent keeps of a check's output.
+        /// Maximum size of a check's stored output, in bytes.
         output_octets_max: usize = 4_096
             => integer("check_output_max_size", 1..=1_048_576)
                 .reloads().shown("CheckOutputMaxSize"),
-        /// Networks that checks may reach although they are link-local or hold the metadata service
-        /// of a cloud.
+        /// Networks that checks may connect to even though they are link-local or host a cloud
+        /// metadata service.
         check_allowed_networks: Vec<Network> => key("check_allowed_networks").reloads(),
-        /// Longest delay until the catalog learns a new output of a check whose status is the same.
+        /// Maximum delay before a check's new output is synced to the catalog when its status has
+        /// not changed.
         check_update_interval: Duration = Duration::from_secs(300)
             => key("check_update_interval").reloads().shown_as("CheckUpdateInterval", time),
-        /// Time for which a drain holds against a new registration of the instance with the same
-        /// address and port. The drain then ends when this time is over.
+        /// How long a drain survives a new registration of the instance with the same address and
+        /// port. After such a registration, the drain ends when this time is up.
         drain_hold_time: Duration = Duration::from_secs(30) => key("drain_hold_time").reloads(),
-        /// Lets checks start programs, also checks that are registered over HTTP.
+        /// Allows checks that run programs, including checks registered over HTTP.
         enable_script_checks: bool => key("enable_script_checks").reloads(),
-        /// Lets only the checks in this agent's own files start programs.
+        /// Allows checks that run programs, but only from this agent's configuration files.
         enable_local_script_checks: bool => key("enable_local_script_checks").reloads(),
-        /// Most runs of checks in flight.
+        /// Maximum number of check runs in flight.
         runs_max: usize = 512,
-        /// Most of those that start programs.
+        /// Maximum number of those runs that execute programs.
         programs_max: usize = 64,
     }
 }
 
-/// When the catalog is told.
+/// The timing of catalog syncs.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct SyncConfig {
-    /// Time between two full comparisons in a cluster of up to 128 nodes, and up to as much again.
-    /// Default 60 s.
+    /// The interval between full syncs in a cluster of up to 128 nodes, plus up to as much again in
+    /// jitter. Default 60 s.
     #[default(Duration::from_secs(60))]
     pub interval: Duration,
-    /// How many nodes there are: more compare less often. Default one.
+    /// The number of nodes; larger clusters sync less often. Default one.
     pub nodes: NodeCount,
-    /// First pause after a failure; it doubles with each further one. Default 100 ms.
+    /// The backoff after a first failure; it doubles with each further one. Default 100 ms.
     #[default(Duration::from_millis(100))]
     pub retry_min: Duration,
-    /// Longest pause after failures, and up to as much again. Default 15 s.
+    /// The maximum backoff, plus up to as much again in jitter. Default 15 s.
     #[default(Duration::from_secs(15))]
     pub retry_max: Duration,
-    /// How long a change waits to be in the catalog before it is acknowledged all the same.
-    /// Default 250 ms.
+    /// How long a change waits for the catalog before it is acknowledged anyway. Default 250 ms.
     #[default(Duration::from_millis(250))]
     pub acknowledge_wait: Duration,
 }

@@ -1,4 +1,4 @@
-//! What is registered at this agent, after all checks of its values.
+//! Validated definitions of services and checks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,43 +14,44 @@ use herald_types::{
 pub struct ServiceDefinition {
     /// The service.
     pub service: Service,
-    /// Its checks, in the order in which those without an id are numbered. Their `service_id` is
-    /// not looked at.
+    /// Its checks, in the order in which those without an ID are numbered. Their `service_id` is
+    /// ignored.
     pub checks: Vec<CheckDefinition>,
 }
 
 /// A check as registered at the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckDefinition {
-    /// Id. Where a check of a service has none: `service:<id>`, or `service:<id>:1`, `:2` … where
-    /// the registration has several checks. A check registered by itself takes its name. Of a check
-    /// in place: the id that it was registered with, where another service's check has that.
+    /// The check ID. A service check without one gets `service:<id>`, or `service:<id>:1`, `:2` …
+    /// if the registration has several checks. A standalone check defaults to its name. For a
+    /// registered check, this is the ID that it asked for if another service's check has taken
+    /// that.
     pub id: Option<CheckId>,
-    /// Human-readable name; for checks of a service `Service '<name>' check` where empty.
+    /// A human-readable name. For a service check it defaults to `Service '<name>' check`.
     pub name: Box<str>,
-    /// Free text of the operator.
+    /// Free-form notes by the operator.
     pub notes: Box<str>,
-    /// Status until the first result, unless a check with this id is already there, which keeps
-    /// its own. `None` is critical.
+    /// The initial status; `None` means critical. An existing check with this ID keeps its current
+    /// status.
     pub status: Option<Status>,
     /// The service it belongs to; `None` for a check of the node.
     pub service_id: Option<ServiceId>,
-    /// How it is carried out.
+    /// How the check is run.
     pub mechanism: Mechanism,
     /// Time in critical state after which the service is removed from this agent.
     pub deregister_critical_service_after: Option<Duration>,
-    /// Consecutive good results before a run check turns passing. Default 0.
+    /// Consecutive successes before the check turns passing. Default 0.
     pub success_before_passing: u32,
-    /// Consecutive bad results before a run check turns warning. Default 0.
+    /// Consecutive failures before the check turns warning. Default 0.
     pub failures_before_warning: u32,
-    /// Consecutive bad results before a run check turns critical. Default 0.
+    /// Consecutive failures before the check turns critical. Default 0.
     pub failures_before_critical: u32,
-    /// Most octets of output that are kept, where fewer than the agent's limit.
+    /// Maximum bytes of output to store, if lower than the agent's limit.
     pub output_octets_max: Option<usize>,
 }
 
 impl CheckDefinition {
-    /// A check carried out by `mechanism` and otherwise with all defaults.
+    /// Creates a check of the given kind, with defaults for everything else.
     pub fn new(mechanism: Mechanism) -> Self {
         Self {
             id: None,
@@ -84,8 +85,8 @@ impl CheckDefinition {
     }
 }
 
-/// Gives the checks of `definition` their ids, names and service; of those with equal ids the last
-/// stays.
+/// Assigns IDs, names and the service to the checks of `definition`. If IDs repeat, the last check
+/// wins.
 pub(super) fn numbered(
     definition: ServiceDefinition,
 ) -> Result<(Service, BTreeMap<CheckId, CheckDefinition>), NameError> {
@@ -102,15 +103,15 @@ pub(super) fn numbered(
             check.name = format!("Service '{}' check", service.name).into();
         }
         check.service_id = Some(service.id.clone());
-        // Taken out first, so that the spelling of the last one stays, too.
+        // Remove first, or the map would keep the earlier spelling of the ID.
         numbered.remove(&id);
         numbered.insert(id, check);
     }
     Ok((service, numbered))
 }
 
-/// Adds the addresses by family that an IP address given as the service's own implies: `lan_ipv4`
-/// and `wan_ipv4`, or the same for IPv6, with its port. Those that were given stay.
+/// Adds the tagged addresses that the service's own IP address implies: `lan_ipv4` and `wan_ipv4`,
+/// or their IPv6 equivalents, with its port. Explicit tagged addresses are retained.
 pub(super) fn tag_addresses(service: &mut Service) {
     let labels = match service.address.ip() {
         None => return,
@@ -131,7 +132,7 @@ pub(super) mod tests {
     use super::*;
     use herald_types::{Address, Meta, Weights};
 
-    /// A service without checks: name, id and defaults.
+    /// Returns a service with the given name and ID, and defaults otherwise.
     pub(crate) fn service(name: &str, id: &str) -> Service {
         Service {
             id: id.parse().unwrap(),
@@ -147,7 +148,7 @@ pub(super) mod tests {
         }
     }
 
-    /// A TTL check of so many seconds with an id.
+    /// Returns a TTL check with the given ID and TTL.
     pub(crate) fn ttl(id: &str, seconds: u64) -> CheckDefinition {
         CheckDefinition {
             id: (!id.is_empty()).then(|| id.parse().unwrap()),
@@ -209,7 +210,7 @@ pub(super) mod tests {
             tagged("2001:db8::1"),
             "lan_ipv6=2001:db8::1:80 wan_ipv6=2001:db8::1:80"
         );
-        // An IPv4-mapped address counts as IPv4, in the spelling it was given.
+        // An IPv4-mapped address counts as IPv4, but keeps its notation.
         assert_eq!(
             tagged("::ffff:10.0.0.1"),
             "lan_ipv4=::ffff:10.0.0.1:80 wan_ipv4=::ffff:10.0.0.1:80"

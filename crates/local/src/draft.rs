@@ -1,7 +1,8 @@
-//! The one reader of service and check definitions: for files, bodies of `/v1/agent` and the journal.
+//! Parses service and check definitions from configuration files, `/v1/agent` request bodies and
+//! the journal.
 //!
-//! A draft has the fields as they were written; validation says what they mean. A `token` is accepted
-//! and has no effect, since herald has no access control lists.
+//! A raw definition holds the fields as they were written, and validation turns it into a
+//! definition. A `token` is accepted but ignored, since herald has no ACLs.
 
 use std::time::Duration;
 
@@ -13,17 +14,18 @@ use herald_types::{MetaError, NameError, Service, Weights, WeightsError};
 
 use super::definition::{CheckDefinition, ServiceDefinition};
 
-/// Most consecutive results that a check may need before it changes.
+/// Upper limit for the number of consecutive results that a check needs to change status.
 const RESULTS_MAX: i64 = 1_000_000;
 
-/// A service with its checks, in the order in which those are numbered.
+/// An unvalidated service, with its checks in the order in which they are numbered.
 #[derive(Debug)]
 pub struct ServiceDraft {
     service: NodeService<'static>,
     checks: Vec<CheckDraft>,
 }
 
-/// The fields of a [`CheckDefinition`]. Empty texts and zeros stand for missing fields.
+/// The unvalidated fields of a [`CheckDefinition`]. Empty strings and zeros stand for missing
+/// fields.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct CheckDraft {
     id: String,
@@ -37,12 +39,12 @@ pub struct CheckDraft {
     failures_before_warning: u32,
     failures_before_critical: u32,
     output_octets_max: usize,
-    /// Whether the check stands for a maintenance; only the journal says so.
+    /// Whether this is a maintenance check. Only the journal sets this.
     pub(super) is_maintenance: bool,
 }
 
-/// A definition is invalid; nothing was changed. The texts are those
-/// of Consul, which clients show.
+/// A definition is invalid; nothing was changed. The messages match Consul's, since clients display
+/// them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DraftError {
     /// The service has no name.
@@ -51,10 +53,10 @@ pub enum DraftError {
     /// The check has no name.
     #[error("Missing check name")]
     CheckName,
-    /// The status of a check registered by itself is none of the three.
+    /// A standalone check has an invalid status.
     #[error("Bad check status")]
     Status,
-    /// The status of a check of a service is none of the three.
+    /// A service's check has an invalid status.
     #[error("Status for checks must 'passing', 'warning', 'critical'")]
     StatusOfService,
     /// A list of the service is too long.
@@ -65,11 +67,11 @@ pub enum DraftError {
         /// Its length.
         count: usize,
     },
-    /// The settings describe no check.
+    /// The settings do not describe a valid check.
     #[error("Invalid check: {0}")]
     Mechanism(#[from] MechanismError),
-    /// An HTTP check asks for something that no request can be sent to, and would be critical for
-    /// ever. Only [`CheckDefinition::validate_url`] says so.
+    /// The URL of an HTTP check is unusable, so the check would always be critical. Only
+    /// [`CheckDefinition::validate_url`] returns this.
     #[error("Invalid check: HTTP must begin with http:// or https://, as in {example:?}")]
     Url {
         /// What was probably meant, without a password.
@@ -81,13 +83,13 @@ pub enum DraftError {
     /// The weights are out of their range.
     #[error(transparent)]
     Weights(#[from] WeightsError),
-    /// A name or id that could never be answered, or is too long.
+    /// A name or ID is too long, or could never appear in an answer.
     #[error(transparent)]
     Name(#[from] NameError),
 }
 
 impl ServiceDraft {
-    /// Reads a service of a file or a body.
+    /// Reads a service from a configuration file or a request body.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         let mut service = NodeService::from_fields(fields, "Name");
         service.tags.take_if(|tags| tags.is_empty());
@@ -96,7 +98,7 @@ impl ServiceDraft {
         if fields.dialect() == Dialect::File {
             checks.extend(fields.with("Check", |it| it.several(CheckDraft::of_service)));
             fields.unsupported(&["connect", "kind", "namespace", "partition", "proxy"]);
-            // Of a file nothing is kept that would only be given back.
+            // Passthrough fields from files are validated but not stored.
             fields.with("Locality", |it| it.map(String::from_field));
             fields.get::<String>("SocketPath");
             service.meta.take_if(|meta| meta.0.is_empty());
@@ -128,7 +130,8 @@ impl ServiceDraft {
     }
 }
 
-/// Validates names, weights and metadata by the rules of an agent, which are stricter than a catalog's.
+/// Validates names, weights and metadata by the agent's rules, which are stricter than the
+/// catalog's.
 pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, DraftError> {
     if let Some(weights) = &row.weights {
         Weights::validated(weights.passing, weights.warning)?;
@@ -138,7 +141,7 @@ pub(super) fn validate_service(row: NodeService<'_>) -> Result<Service, DraftErr
     Ok(service)
 }
 
-/// Takes a text that has no effect. In a body any value will do.
+/// Consumes a string field that has no effect. In a request body, any type of value is accepted.
 fn unused(fields: &mut Fields<'_>, name: &'static str) -> String {
     fields.with(name, |field| match field.dialect() {
         Dialect::File => field.get(),
@@ -146,7 +149,7 @@ fn unused(fields: &mut Fields<'_>, name: &'static str) -> String {
     })
 }
 
-/// Refuses a namespace or partition other than the default one.
+/// Rejects any namespace or partition other than the default.
 fn only_default(field: &mut Field<'_>) -> Option<()> {
     let name: String = field.filled()?.get().filter(|name| name != "default")?;
     let name = cut(&name);
@@ -154,7 +157,7 @@ fn only_default(field: &mut Field<'_>) -> Option<()> {
 }
 
 impl CheckDraft {
-    /// Reads a check that stands by itself. In a file its id may stand for its name.
+    /// Reads a standalone check. In a file, its name defaults to its ID.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         unused(fields, "Token");
         let mut draft = Self::read(fields, "ID");
@@ -165,11 +168,11 @@ impl CheckDraft {
         draft
     }
 
-    /// Reads a check within its service. An empty object is ignored.
+    /// Reads a check nested in a service. An empty object is ignored.
     fn of_service(field: &mut Field<'_>) -> Option<Self> {
         let is_file = field.dialect() == Dialect::File;
         let (owner, draft) = field.object(|fields| {
-            // The check belongs to the service that it comes with, whatever it says itself.
+            // A nested check belongs to the enclosing service, whatever its own `ServiceID` says.
             let id = if is_file { "ID" } else { "CheckID" };
             (unused(fields, "ServiceID"), Self::read(fields, id))
         })?;
@@ -177,7 +180,7 @@ impl CheckDraft {
             return None;
         }
         if is_file {
-            // Its service validates it again, but here a complaint has the check's own line.
+            // The service validates it again, but validating here reports the check's own line.
             field.accept(draft.clone().into_definition())?;
         }
         Some(draft)
@@ -208,7 +211,7 @@ impl CheckDraft {
         }
     }
 
-    /// Validates a check that is registered by itself.
+    /// Validates a standalone check.
     pub fn validate(self) -> Result<CheckDefinition, DraftError> {
         if self.name.is_empty() {
             return Err(DraftError::CheckName);
@@ -219,7 +222,7 @@ impl CheckDraft {
         })
     }
 
-    /// Validates a check that needs no name.
+    /// Validates a check without requiring a name.
     pub(super) fn into_definition(self) -> Result<CheckDefinition, DraftError> {
         let reap_after = Some(self.deregister_after).filter(|after| !after.is_zero());
         Ok(CheckDefinition {
@@ -248,7 +251,7 @@ fn read_settings(fields: &mut Fields<'_>) -> Settings {
         (fields.get("H2PING"), fields.get("H2PingUseTLS"));
     Settings {
         args: if args.is_empty() { script_args } else { args },
-        // Only a ping uses TLS by default.
+        // Only H2PING uses TLS by default.
         h2ping_use_tls: h2ping_use_tls.unwrap_or(!h2ping.is_empty()),
         h2ping,
         header: fields.with("Header", headers),
@@ -275,8 +278,8 @@ fn read_settings(fields: &mut Fields<'_>) -> Settings {
 }
 
 impl CheckDefinition {
-    /// Whether an HTTP check asks for something that a request can be sent to. A client that registers it
-    /// now can mend it; a file that Consul takes must not keep an agent from starting.
+    /// Checks that an HTTP check has a usable URL. This is a separate step because an API client
+    /// can fix its request, while a file that Consul accepts must not stop the agent from starting.
     ///
     /// # Errors
     /// [`DraftError::Url`].
@@ -288,7 +291,7 @@ impl CheckDefinition {
     }
 }
 
-/// Refuses what is neither a URL for HTTP nor a path of the service itself.
+/// Rejects anything that is neither an HTTP URL nor a path on the service itself.
 fn validate_url(url: &str) -> Result<(), DraftError> {
     let url = url.trim_start();
     let scheme = url.split_once(':').map(|(scheme, _)| scheme);
@@ -302,6 +305,7 @@ fn validate_url(url: &str) -> Result<(), DraftError> {
     }
     let (_, rest) = url.split_once("://").unwrap_or(("", url));
     let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    // Strip credentials, so that the error message does not leak a password.
     let (_, host) = host.rsplit_once('@').unwrap_or(("", host));
     let example = format!("http://{host}{path}");
     Err(DraftError::Url { example })
@@ -309,7 +313,7 @@ fn validate_url(url: &str) -> Result<(), DraftError> {
 
 #[cfg(any(test, feature = "test-support"))]
 pub(crate) mod fixture {
-    /// Every field that a check may have, in files and in bodies, with a value.
+    /// Every field that a check may have in files and request bodies, with a sample value.
     pub const CHECK_FIELDS: &[(&str, &str)] = &[
         ("alias_node", r#""""#),
         ("alias_service", r#""""#),

@@ -1,46 +1,45 @@
-//! Why registrations, reports and removals are refused.
+//! Errors of registrations, TTL reports and removals.
 
 use herald_types::NameError;
 
 /// A change was not made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError<E> {
-    /// It is refused; nothing changed.
+    /// The change was rejected; nothing changed.
     #[error(transparent)]
     Refused(#[from] E),
-    /// It cannot be kept on the disk; nothing changed.
+    /// The change could not be persisted; nothing changed.
     #[error(transparent)]
     Keep(KeepError),
 }
 
-/// A change cannot be kept. Nothing changed, and the same may succeed later.
+/// A change could not be persisted. Nothing changed, and a retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeepError {
-    /// The disk does not take it.
+    /// Writing to the disk failed.
     #[error("not registered, since it cannot be kept: {reason}")]
     Disk {
-        /// The file, and what the system says.
+        /// The file and the system's error message.
         reason: String,
     },
-    /// Too many changes wait for the disk.
+    /// Too many changes are queued for the disk.
     #[error("{limit} changes wait for the disk, which is the limit")]
     Busy {
         /// The limit.
         limit: usize,
     },
-    /// The changes that wait for the disk take too much memory.
+    /// The changes queued for the disk use too much memory.
     #[error("changes of {max_bytes} bytes wait for the disk, which is the limit")]
     Backlog {
         /// The limit.
         max_bytes: usize,
     },
-    /// The agent stops.
+    /// The agent is stopping.
     #[error("the agent is stopping")]
     Stopping,
 }
 
-/// A registration is refused; nothing changed. The texts are those of Consul where it has
-/// one.
+/// A registration was rejected; nothing changed. The messages match Consul's where it has one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
     /// The service's own address is `0.0.0.0` or `::`.
@@ -49,15 +48,15 @@ pub enum RegisterError {
     /// The check names a service that this agent does not have.
     #[error("ServiceID {id:?} does not exist")]
     UnknownService {
-        /// The id asked for.
+        /// The requested ID.
         id: String,
     },
-    /// The check starts a program, which this agent does not do for clients of HTTP.
+    /// The check runs a program, which this agent does not allow over HTTP.
     #[error(
         "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
     )]
     ScriptsDisabled,
-    /// The check starts a program, which this agent does not do at all.
+    /// The check runs a program, which this agent does not allow at all.
     #[error(
         "check {check:?}: Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or 'enable_local_script_checks' to true"
     )]
@@ -65,15 +64,15 @@ pub enum RegisterError {
         /// Id of the check.
         check: String,
     },
-    /// The id belongs to an entry that the servers keep themselves.
+    /// The ID belongs to an entry that the servers manage.
     #[error("{what} {id:?} is kept by the servers themselves and cannot be registered")]
     Reserved {
         /// `service id` or `check id`.
         what: &'static str,
-        /// The id asked for.
+        /// The requested ID.
         id: String,
     },
-    /// The agent has as many as it may.
+    /// The agent has reached its limit of services or checks.
     #[error("this agent has {limit} {what}, which is the limit")]
     TooMany {
         /// `services` or `checks`.
@@ -84,7 +83,7 @@ pub enum RegisterError {
     /// The check has neither id nor name.
     #[error("Missing check name")]
     CheckName,
-    /// An id made from the service's id is too long.
+    /// An ID derived from the service ID is too long.
     #[error(transparent)]
     Id(#[from] NameError),
 }
@@ -93,7 +92,7 @@ pub enum RegisterError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Unknown service ID {id:?}. Ensure that the service ID is passed, not the service name.")]
 pub struct UnknownService {
-    /// The id asked for.
+    /// The requested ID.
     pub id: String,
 }
 
@@ -101,25 +100,25 @@ pub struct UnknownService {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Unknown check ID {id:?}. Ensure that the check ID is passed, not the check name.")]
 pub struct UnknownCheck {
-    /// The id asked for.
+    /// The requested ID.
     pub id: String,
 }
 
-/// A service's report about itself was not taken; nothing changed.
+/// A TTL update was rejected; nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReportError {
     /// There is no such check.
     #[error(transparent)]
     Unknown(#[from] UnknownCheck),
-    /// The check is not reported but carried out.
+    /// The check is not a TTL check.
     #[error("CheckID {id:?} does not have associated TTL")]
     NotTtl {
-        /// The id asked for.
+        /// The requested ID.
         id: String,
     },
 }
 
-/// A service's maintenance was not changed; nothing changed.
+/// Service maintenance could not be enabled or disabled; nothing changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MaintenanceError {
     /// There is no such service.

@@ -1,4 +1,4 @@
-//! What configuration files define, and why a set of files is refused.
+//! The services and checks that configuration files define, and the errors of loading them.
 
 use herald_base::document::Fields;
 use herald_base::document::keys::Key;
@@ -7,34 +7,34 @@ use super::definition::{CheckDefinition, ServiceDefinition};
 use super::draft::{CheckDraft, DraftError, ServiceDraft};
 use super::error::RegisterError;
 
-/// Services and checks of all configuration files, in the order in which they were read. Of two
-/// with the same id the later one counts.
+/// The services and checks of all configuration files, in the order in which they were read. If two
+/// have the same ID, the later one wins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FileDefinitions {
     /// Services with their checks.
     pub services: Vec<Placed<ServiceDefinition>>,
-    /// Checks of the node, or of a service that is named in them.
+    /// Standalone checks, of the node or of the service that they name.
     pub checks: Vec<Placed<CheckDefinition>>,
 }
 
 impl FileDefinitions {
-    /// Whether the files define nothing.
+    /// Returns whether the files define nothing.
     pub fn is_empty(&self) -> bool {
         self.services.is_empty() && self.checks.is_empty()
     }
 }
 
-/// A definition and where it was written.
+/// A definition and its source location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placed<T> {
-    /// File and line, as in `web.json:3`; for people.
+    /// File and line for messages, as in `web.json:3`.
     pub place: Box<str>,
-    /// What it says.
+    /// The definition.
     pub definition: T,
 }
 
-/// The definitions of files were refused; nothing changed, and the same files will be refused
-/// again unless the limits or what is registered over HTTP change.
+/// The definitions in the files were rejected; nothing changed. The same files will fail again
+/// unless the limits or the HTTP registrations change.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilesError {
     /// One definition cannot be registered.
@@ -42,11 +42,11 @@ pub enum FilesError {
     Refused {
         /// File and line.
         place: Box<str>,
-        /// Why.
+        /// The cause.
         #[source]
         reason: RegisterError,
     },
-    /// With what is registered over HTTP there would be too many.
+    /// Together with the HTTP registrations, the files would exceed a limit.
     #[error(
         "with the configuration files this agent would have {count} {what}, {limit} are allowed"
     )]

@@ -1,11 +1,11 @@
-//! Which aliases look at which services of this agent, so that a change is seen at once.
+//! Tracks which alias checks watch which local services, so that they see changes immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use herald_health::Mechanism;
 use herald_types::{CheckId, NodeName, ServiceId};
 
-/// Aliases by what they follow here. Those that follow another node are not among them.
+/// Alias checks by their local target. Aliases of other nodes are not included.
 #[derive(Debug)]
 pub(super) struct Followers {
     node: NodeName,
@@ -45,11 +45,12 @@ impl Followers {
         }
     }
 
-    /// The aliases that look at the checks of `service`; for those of the node, all.
+    /// Returns the aliases that watch `service`. For `None`, which stands for the node's checks,
+    /// returns all aliases.
     pub(super) fn of(&self, service: Option<&ServiceId>) -> Vec<CheckId> {
         match service {
             None => self.by_target.values().flatten().cloned().collect(),
-            // Most agents have none, and this is asked at every result.
+            // Fast path: most agents have no aliases, and this is called for every check result.
             Some(_) if self.by_target.is_empty() => Vec::new(),
             Some(service) => {
                 let target = Target::Service(service.clone());
@@ -59,13 +60,14 @@ impl Followers {
         }
     }
 
-    /// What an alias follows here; `None` if it is none, or follows another node.
+    /// Returns the local target of an alias, or `None` if the check is not an alias or watches
+    /// another node.
     fn target(&self, mechanism: &Mechanism) -> Option<Target> {
         let Mechanism::Alias { node, service } = mechanism else {
             return None;
         };
         let own = node.is_empty() || node.eq_ignore_ascii_case(self.node.as_str());
-        // What is no id of a service, such as the empty text, leaves the node.
+        // Anything that is not a valid service ID, such as the empty string, targets the node.
         let target = service.parse().map_or(Target::Node, Target::Service);
         own.then_some(target)
     }

@@ -1,4 +1,4 @@
-//! How much there is of this node, as figures.
+//! Metrics of this node's services and checks.
 
 use prometheus_client::metrics::gauge::Gauge;
 
@@ -8,7 +8,7 @@ use herald_types::Status;
 use super::core::Core;
 
 figures! {
-    /// Shows how many services and checks this node has.
+    /// The number of services and checks on this node.
     pub(super) struct Gauges {
         services: Gauge = "local_services", "Services registered at this agent";
         checks: Gauge = "local_checks", "Checks registered at this agent";

@@ -1,11 +1,13 @@
-//! Carries out what must be on the disk first, and writes down later what may be late.
+//! Syncs registrations to the journal before applying them. Other changes, such as check results,
+//! are written within a second.
 //!
-//! One task has the files. Changes that wait while a write is under way share the next one: each is
-//! planned (a mistake is told without a write), all plans are written and synced at once, then the
-//! changes are carried out in the order in which they came. If the write fails, none is.
+//! One task owns the files. Changes that queue up during a write share the next one. Each is
+//! planned first, so that an invalid change is rejected without a write. All plans are then written
+//! and synced together, and the changes are applied in arrival order. If the write fails, none is
+//! applied.
 //!
-//! Reports of services hold at once, whatever the disk does. Those that come while a write is under
-//! way share the next one; their answers wait for it.
+//! TTL reports take effect immediately, whatever the disk does. Those that arrive during a write
+//! share the next one, and their responses wait for it.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -23,29 +25,32 @@ use super::core::Core;
 use super::error::{ChangeError, KeepError};
 use super::kept::{FileError, LocalFiles, Record};
 
-/// Most changes that wait for the disk.
+/// Maximum number of changes queued for the disk.
 pub(super) const WAITING_MAX: usize = 4_096;
-/// Most bytes of them, as [`weigh`] estimates them. Each is held twice.
+/// Maximum total size of the queued changes, as [`weigh`] estimates it. Each is held in memory
+/// twice.
 pub(super) const MAX_BACKLOG_BYTES: usize = 32 << 20;
-/// Most changes in one write.
+/// Maximum number of changes per write.
 const TOGETHER_MAX: usize = 512;
-/// How late what checks say may be written.
+/// Maximum delay before check results are written.
 const LATENESS: Duration = Duration::from_secs(1);
 
-/// Estimates the memory of a definition by the length of its `Debug` form, which has all of its texts.
+/// Estimates the memory of a definition from the length of its `Debug` output, which includes all
+/// of its strings.
 pub(super) fn weigh(definition: &impl std::fmt::Debug) -> usize {
     format!("{definition:?}").len()
 }
 
-/// A change that waits for its turn.
+/// A queued change.
 pub(super) trait Change: Send {
-    /// What the disk must have first; nothing where it is refused.
+    /// Returns the records to persist first; none if the change is rejected.
     fn plan(&mut self, core: &Core) -> Vec<Record>;
-    /// Carries it out, unless the disk has failed, and tells its caller.
+    /// Applies the change, unless it was rejected or the write failed, and sends the result to the
+    /// caller.
     fn finish(self: Box<Self>, kept: Result<(), KeepError>, shared: &Shared);
 }
 
-/// The result of a change, with the generation that the catalog is to be told.
+/// The result of a change, with the generation that the catalog sync must reach.
 type ChangeOutcome<T, E> = Result<(T, Option<u64>), ChangeError<E>>;
 
 struct ChangeRequest<P, A, T, E> {
@@ -55,7 +60,7 @@ struct ChangeRequest<P, A, T, E> {
     tell: oneshot::Sender<ChangeOutcome<T, E>>,
 }
 
-/// A change, and where its result will be told. `plan` must refuse what `apply` would.
+/// Creates a change and the receiver of its result. `plan` must reject whatever `apply` would.
 pub(super) fn change<P, A, T, E>(
     plan: P,
     apply: A,
@@ -105,26 +110,26 @@ where
                     .map_err(ChangeError::Refused)
             }
         };
-        // The caller may have gone; the change stands all the same.
+        // The caller may have been cancelled; the change remains in effect.
         drop(self.tell.send(result));
     }
 }
 
 figures! {
-    /// Counts the writes to the disk.
+    /// Metrics of journal writes.
     pub(super) struct Counts {
         writes: Counter = "local_kept_writes", "Writes of registrations to the disk";
         failures: Counter = "local_kept_failures", "Writes to the disk that failed";
     }
 }
 
-/// The task and its files.
+/// The task that writes the journal.
 #[derive(Debug)]
 pub(super) struct Keeper {
     shared: Arc<Shared>,
     kept: Arc<Mutex<LocalFiles>>,
     counts: Counts,
-    /// Whether the log says that checks cannot be written.
+    /// Whether a failure of deferred writes has been logged and has not yet recovered.
     failing: bool,
 }
 
@@ -138,7 +143,7 @@ impl Keeper {
         }
     }
 
-    /// Runs until the agent stops; what is late is written then.
+    /// Runs until the agent stops, then flushes the deferred changes.
     pub(super) async fn run(
         mut self,
         mut queue: mpsc::Receiver<Box<dyn Change>>,
@@ -202,7 +207,7 @@ impl Keeper {
         }
     }
 
-    /// Writes what has changed besides. Whether it is to be tried again.
+    /// Writes the deferred changes. Returns whether the write must be retried.
     async fn write_late(&mut self) -> bool {
         let registrations = self.shared.core().take_registrations();
         let mut kept = Ok(());
@@ -216,7 +221,7 @@ impl Keeper {
         self.fails(kept.and(noted))
     }
 
-    /// Writes what checks say, and tells the reports that wait for it.
+    /// Writes the check states and notifies the TTL reports that wait for them.
     async fn write_states(&self) -> Result<(), String> {
         let (now, wall) = (clock::now(), clock::since_epoch());
         let (states, count) = self.shared.core().take_states(now, wall);
@@ -230,7 +235,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Whether a late write has failed; the log says when that begins and ends.
+    /// Returns whether a deferred write failed. Logs only the first failure and the recovery.
     fn fails(&mut self, written: Result<(), String>) -> bool {
         let failed = written.is_err();
         if let Err(reason) = written {
@@ -260,7 +265,7 @@ impl Keeper {
         self.write(move |kept| kept.note(states, all)).await
     }
 
-    /// Waits for the disk on a thread that may.
+    /// Runs a write on a blocking thread.
     async fn write(
         &self,
         write: impl FnOnce(&mut LocalFiles) -> Result<(), FileError> + Send + 'static,

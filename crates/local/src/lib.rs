@@ -1,16 +1,18 @@
-//! The services and checks of this node.
+//! The services and checks registered at this agent.
 //!
-//! Owns what was registered at this agent, over HTTP or by configuration files, runs the one timer
-//! of all its checks, starts their runs (`runs`) within the bounds of [`Limits`], keeps both on disk
-//! (`kept`, through `keeper`), and brings the catalog in line (`sync`). The catalog is changed
-//! through `api` alone.
+//! This module owns the registrations made over HTTP or in configuration files. It runs one timer
+//! for all checks, starts their runs (`runs`) within [`Limits`], persists registrations and check
+//! states in a journal, and syncs them to the catalog (`sync`). It changes the catalog only through
+//! `api`.
 //!
-//! **Invariant**: a refused registration changes nothing, and one that was acknowledged survives
-//! `kill -9` where there is a data directory.
-//! **Invariant**: no lock is held across an await, and readers take none: they load the newest
+//! **Invariant**: a rejected registration changes nothing. With a data directory, an acknowledged
+//! one survives `kill -9`.
+//!
+//! **Invariant**: no lock is held across an await, and readers take none: they load the latest
 //! [`LocalState`].
-//! **Invariant**: only this node's entries are ever removed from the catalog, and never the
-//! servers' own: the service `consul` and the check `serfHealth`.
+//!
+//! **Invariant**: only this node's entries are ever removed from the catalog, and never those that
+//! the servers manage: the service `consul` and the check `serfHealth`.
 
 mod config;
 mod core;
@@ -68,38 +70,38 @@ pub use self::state::{Health, LocalCheck, LocalState};
 pub use self::sync::NodeCount;
 pub use herald_health::{Mechanism, MechanismError, Report, Settings};
 
-/// How long a report waits for the disk before it is acknowledged all the same.
+/// How long a TTL report waits for the disk before it is acknowledged anyway.
 const REPORT_WAIT: Duration = Duration::from_secs(1);
 
-/// The part cannot start.
+/// The component could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A duration or number that must not be zero is.
+    /// A duration or number that must be positive is zero.
     #[error("{what} is zero, it must be more")]
     Zero {
         /// The setting.
         what: &'static str,
     },
-    /// What is kept on the disk cannot be used.
+    /// The journal on disk cannot be used.
     #[error(transparent)]
     Kept(#[from] OpenError),
 }
 
-/// The services and checks of this node. Clones share them.
+/// A handle to the services and checks of this node. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct Local {
     shared: Arc<Shared>,
     runner: Arc<Runner>,
-    /// The queue of the task that writes changes to the disk, where there is one.
+    /// The queue of the journal writer; `None` without a data directory.
     keeper: Option<mpsc::Sender<Box<dyn keeper::Change>>>,
     /// Bounds the bytes in that queue.
     backlog: Share,
 }
 
-/// Starts the timer of all checks, and the task that keeps the catalog in line.
+/// Starts the check timer and the task that syncs the catalog.
 ///
 /// # Errors
-/// [`StartError`]: the configuration cannot work.
+/// [`StartError`] if the configuration is unusable.
 pub fn start(
     config: Config,
     api: Api,
@@ -110,7 +112,7 @@ pub fn start(
     start_on(storage, config, api, metrics, tasks)
 }
 
-/// Starts as [`start`] does, on a storage that is open already.
+/// Like [`start`], but with storage that is already open.
 ///
 /// # Errors
 /// [`StartError::Zero`].
@@ -151,11 +153,11 @@ pub fn start_on(
     })
 }
 
-/// Checks definitions of files as [`Local::load`] does on an agent that starts with `config`, and
-/// changes nothing, on the disk neither.
+/// Validates definitions from files as [`Local::load`] would on an agent started with `config`.
+/// Changes nothing, in memory or on disk.
 ///
 /// # Errors
-/// [`FilesError`]: such an agent would not start.
+/// [`FilesError`] if such an agent would fail to start.
 pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), FilesError> {
     let (limits, node) = (config.limits.clone(), config.node.name.clone());
     let mut core = Core::new(limits.clone(), config.server, node, 0);
@@ -166,7 +168,7 @@ pub fn validate(config: &Config, definitions: &FileDefinitions) -> Result<(), Fi
     core.load(now, definitions, limits)
 }
 
-/// Takes up what was kept, and goes on keeping it.
+/// Restores the journal's contents and starts the task that writes to it.
 fn start_keeper(
     shared: &Arc<Shared>,
     (kept, found): (LocalFiles, kept::DiskContent),
@@ -182,35 +184,36 @@ fn start_keeper(
 }
 
 impl Local {
-    /// The newest state of everything registered here. Lock-free.
+    /// Returns the latest state of the local services and checks. Lock-free.
     pub fn state(&self) -> Arc<LocalState> {
         self.shared.published.load_full()
     }
 
-    /// This node's own entry, whose metadata a reload may change.
+    /// Returns this node's entry. A reload may change its metadata.
     pub fn node(&self) -> Arc<Node> {
         self.shared.node.load_full()
     }
 
-    /// The name of this node, constant while the agent runs.
+    /// Returns the name of this node, which is constant while the agent runs.
     pub fn node_name(&self) -> &NodeName {
         &self.shared.node_name
     }
 
-    /// Fires with every change of the services (not the checks) of this agent.
+    /// Subscribes to changes of this agent's services, but not of its checks.
     pub fn services_changed(&self) -> watch::Receiver<u64> {
         self.shared.services_changed.subscribe()
     }
 
-    /// Adds or replaces a service. Checks that it has and that are not in `definition` stay, unless
-    /// `replace_checks`; those that are in both keep their status and output. A drain ends.
+    /// Adds or replaces a service, and ends its drain. Existing checks that are not in `definition`
+    /// are retained unless `replace_checks` is set. Those that are in it keep their status and
+    /// output.
     ///
-    /// Returns once it is on the disk, where there is one, and the catalog has it (DNS then answers
-    /// it), or after the time that changes wait for the catalog at most; it is then still brought
-    /// there.
+    /// Returns once the change is in the journal, if there is one, and in the catalog, so that DNS
+    /// answers with it. The wait for the catalog is bounded; after a timeout the sync continues in
+    /// the background.
     ///
     /// # Errors
-    /// [`RegisterError`], or it cannot be kept: nothing changed.
+    /// [`RegisterError`], or the change cannot be persisted. Nothing changed.
     pub async fn register_service(
         &self,
         definition: ServiceDefinition,
@@ -225,10 +228,10 @@ impl Local {
         .await
     }
 
-    /// Removes a service and its checks; returns as [`Local::register_service`] does.
+    /// Removes a service and its checks. Waits like [`Local::register_service`].
     ///
     /// # Errors
-    /// There is no such service, or its removal cannot be kept: nothing changed.
+    /// The service does not exist, or the removal cannot be persisted. Nothing changed.
     pub async fn deregister_service(
         &self,
         id: &ServiceId,
@@ -242,8 +245,8 @@ impl Local {
         .await
     }
 
-    /// Adds or replaces a check of the node or of a service. One that is already there keeps its
-    /// status and output. Returns as [`Local::register_service`] does.
+    /// Adds or replaces a node or service check. An existing check keeps its status and output.
+    /// Waits like [`Local::register_service`].
     ///
     /// # Errors
     /// [`RegisterError`]: nothing changed.
@@ -260,10 +263,10 @@ impl Local {
         .await
     }
 
-    /// Removes a check; returns as [`Local::register_service`] does.
+    /// Removes a check. Waits like [`Local::register_service`].
     ///
     /// # Errors
-    /// There is no such check, or its removal cannot be kept: nothing changed.
+    /// The check does not exist, or the removal cannot be persisted. Nothing changed.
     pub async fn deregister_check(&self, id: &CheckId) -> Result<(), ChangeError<UnknownCheck>> {
         let (planned, id) = (id.clone(), id.clone());
         self.keep(
@@ -274,9 +277,9 @@ impl Local {
         .await
     }
 
-    /// Takes a service's report about itself for a TTL check. Another status returns as
-    /// [`Local::register_service`] does; another output alone reaches the catalog later. It is in
-    /// its file by then, unless the disk takes longer than a second.
+    /// Updates a TTL check. A status change waits like [`Local::register_service`]; a change of the
+    /// output alone is synced to the catalog later. Also waits up to a second for the report to be
+    /// persisted.
     ///
     /// # Errors
     /// [`ReportError`]: nothing changed.
@@ -294,11 +297,11 @@ impl Local {
         Ok(())
     }
 
-    /// Puts the node into maintenance with a reason, which may be empty, or takes it out. In
-    /// maintenance already, it keeps its reason.
+    /// Enables node maintenance with a reason, which may be empty, or disables it with `None`.
+    /// Enabling it again keeps the first reason.
     ///
     /// # Errors
-    /// It cannot be kept: nothing changed.
+    /// The change cannot be persisted. Nothing changed.
     pub async fn node_maintenance(
         &self,
         reason: Option<&str>,
@@ -316,11 +319,11 @@ impl Local {
         .await
     }
 
-    /// Puts a service into maintenance with a reason, which may be empty, or takes it out. In
-    /// maintenance already, it keeps its reason.
+    /// Enables service maintenance with a reason, which may be empty, or disables it with `None`.
+    /// Enabling it again keeps the first reason.
     ///
     /// # Errors
-    /// [`MaintenanceError`], or it cannot be kept: nothing changed.
+    /// [`MaintenanceError`], or the change cannot be persisted. Nothing changed.
     pub async fn service_maintenance(
         &self,
         id: &ServiceId,
@@ -337,9 +340,9 @@ impl Local {
         .await
     }
 
-    /// Registers the services and checks of configuration files and removes those that only the
-    /// files before had; what was registered over HTTP stays. `limits` hold from now on. Returns as
-    /// [`Local::register_service`] does.
+    /// Registers the services and checks of the configuration files, and removes those that only
+    /// the previous files defined. Registrations made over HTTP are retained. `limits` apply from
+    /// now on. Waits like [`Local::register_service`].
     ///
     /// # Errors
     /// [`FilesError`]: nothing changed.
@@ -351,20 +354,20 @@ impl Local {
         let networks = limits.check_allowed_networks.clone();
         self.change(|core, now| {
             core.load(now, definitions, limits)?;
-            // No new check has run yet: no run starts before the core is free.
+            // No new check can have run yet, because runs cannot start while the core is locked.
             self.runner.allow(networks);
             Ok(())
         })
         .await
     }
 
-    /// A server has joined: within 2 s everything is compared with the catalog, and what failed for
-    /// want of a server is tried again.
+    /// Reports that a server has joined. This triggers a full sync within 2 s, which retries
+    /// whatever failed for lack of a server.
     pub fn servers_changed(&self) {
         self.shared.servers_wake.notify_one();
     }
 
-    /// Gives this node other metadata, and tells the catalog.
+    /// Replaces this node's metadata and syncs it to the catalog.
     pub async fn set_meta(&self, meta: Meta) {
         let node = self.node();
         if node.meta == meta {
@@ -378,15 +381,16 @@ impl Local {
         self.change(|core, _| core.mark_node()).await;
     }
 
-    /// Changes the core, and waits until the catalog was told if there is something to tell.
+    /// Changes the core, and waits for the resulting catalog sync, if any.
     async fn change<T>(&self, change: impl FnOnce(&mut Core, Instant) -> T) -> T {
         let (result, generation) = self.shared.change(change);
         self.wait_until_told(generation).await;
         result
     }
 
-    /// Makes a change that must be on the disk first: `plan` says as what, and refuses it
-    /// as `apply` would. It takes about `bytes` while it waits.
+    /// Persists a change and then applies it. `plan` returns the records to write, and must reject
+    /// whatever `apply` would. `bytes` is the approximate memory that the change holds while
+    /// queued.
     async fn keep<E: Send + 'static>(
         &self,
         bytes: usize,
@@ -400,7 +404,7 @@ impl Local {
             max_bytes: keeper::MAX_BACKLOG_BYTES,
         });
         let reservation = self.backlog.try_hold(bytes).ok_or(backlog)?;
-        // The change stays in the queue if its caller goes, and so must its reservation.
+        // The change stays queued if the caller is cancelled, so it must own its reservation.
         let (change, told) = keeper::change(plan, move |core: &mut Core, now| {
             drop(reservation);
             apply(core, now)
@@ -419,7 +423,7 @@ impl Local {
         Ok(())
     }
 
-    /// Waits until what checks have said is in its file.
+    /// Waits until the first `count` check state changes are persisted.
     async fn wait_until_noted(&self, count: u64) {
         if self.keeper.is_none() {
             return;
@@ -427,7 +431,7 @@ impl Local {
         let mut noted = self.shared.noted.subscribe();
         self.shared.report_wake.notify_one();
         let written = noted.wait_for(|noted| *noted >= count);
-        // The report holds all the same: a bad disk must not make services critical.
+        // Accept the report even on timeout: a slow disk must not make services critical.
         drop(tokio::time::timeout(REPORT_WAIT, written).await);
     }
 
@@ -437,7 +441,7 @@ impl Local {
         };
         let mut synced = self.shared.synced.subscribe();
         let told = synced.wait_for(|synced| *synced >= generation);
-        // Past the wait the change stands all the same, and stays on its way.
+        // On timeout the change remains in effect, and its sync continues in the background.
         drop(tokio::time::timeout(self.shared.acknowledge_wait, told).await);
     }
 }

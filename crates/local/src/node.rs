@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use herald_types::{Address, Meta, Node, NodeId, NodeName};
 
-/// The entry of this node: its LAN address, both addresses also by label and family, and its
-/// metadata with the (always empty) network segment that Consul shows.
+/// Builds this node's entry: its LAN address, both addresses tagged by pool and family, and its
+/// metadata with the always empty network segment that Consul reports.
 pub fn node_entry(id: NodeId, name: NodeName, lan: IpAddr, wan: IpAddr, meta: &Meta) -> Node {
     let tagged = [("lan", lan), ("wan", wan)]
         .into_iter()

@@ -1,14 +1,14 @@
-//! What the catalog has yet to be told.
+//! The entries that have yet to be synced to the catalog.
 
 use std::collections::BTreeSet;
 
 use herald_types::{CheckId, ServiceId};
 
-/// Entries whose place in the catalog is not, or not surely, that of this agent: an id that the
-/// agent knows is to be registered, any other to be removed.
+/// Entries that may differ between this agent and the catalog. An ID that the agent knows will be
+/// registered; any other will be deregistered.
 ///
-/// **Invariant**: at most `length_max` ids. Beyond that only the wish for a full comparison is
-/// kept, which finds the same differences.
+/// **Invariant**: holds at most `length_max` IDs. Beyond that it only requests a full sync, which
+/// finds the same differences.
 #[derive(Debug)]
 pub(super) struct DirtyEntries {
     pub(super) node: bool,
@@ -39,13 +39,13 @@ impl DirtyEntries {
         self.bound();
     }
 
-    /// Takes everything, leaving nothing.
+    /// Takes all entries, leaving the set empty.
     pub(super) fn take(&mut self) -> Self {
         let empty = Self::new(self.length_max);
         std::mem::replace(self, empty)
     }
 
-    /// Puts back what could not be told.
+    /// Restores entries whose sync failed.
     pub(super) fn merge(&mut self, mut other: Self) {
         self.node |= other.node;
         self.compare |= other.compare;
@@ -54,14 +54,15 @@ impl DirtyEntries {
         self.bound();
     }
 
-    /// Puts in what a comparison has found, however much: it is about to be told.
+    /// Adds the differences that a full sync found, ignoring the limit since they are about to be
+    /// sent.
     pub(super) fn merge_unbounded(&mut self, other: Self) {
         let length_max = std::mem::replace(&mut self.length_max, usize::MAX);
         self.merge(other);
         self.length_max = length_max;
     }
 
-    /// Number of ids.
+    /// Returns the number of IDs.
     pub(super) fn len(&self) -> usize {
         self.services.len() + self.checks.len()
     }

@@ -1,4 +1,5 @@
-//! Looks up what aliases follow: this agent's own checks, or those of another node in the catalog.
+//! Looks up the targets of alias checks: this agent's own checks, or those of another node in the
+//! catalog.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use herald_types::{Check, CheckId, Consistency, NodeName, RequestContext, Servic
 use super::Shared;
 use super::state::LocalState;
 
-/// Looks on behalf of one alias.
+/// Looks up the target of one alias check.
 pub(super) struct AliasProbe {
     pub(super) shared: Arc<Shared>,
     pub(super) api: Api,
@@ -43,7 +44,8 @@ impl AliasProbe {
             }
         };
         let others = checks.into_iter().filter(|local| {
-            // Aliases among the node's own checks would hold each other where they are.
+            // Skip node-level aliases, which would otherwise keep each other stuck in their current
+            // status.
             let alias = matches!(local.definition.mechanism, Mechanism::Alias { .. });
             local.check.id != self.id && !(alias && local.check.service_id.is_none())
         });

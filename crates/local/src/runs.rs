@@ -1,10 +1,10 @@
-//! Starts the runs of checks, and takes their results back to the core.
+//! Starts check runs and passes their results back to the core.
 //!
-//! For each weight one task waits for a run that is due and for a free place, and starts it as a
-//! task of its own.
+//! One task per run class waits for a due run and a free permit, and spawns the run as its own
+//! task.
 //!
-//! **Invariant**: a run that ends without a result (it panicked, the agent stops) is taken note of
-//! all the same, so that its check has a next turn.
+//! **Invariant**: a run that ends without a result, because it panicked or the agent is stopping,
+//! is still recorded, so that its check is scheduled again.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use super::turns::{Start, Weight};
 use super::{Limits, Shared};
 
 figures! {
-    /// Counts the runs of checks.
+    /// Metrics of check runs.
     pub(super) struct Counts {
         in_flight: Gauge = "check_runs_in_flight", "Runs of checks in flight";
         runs: Counter[kind, result] = "check_runs", "Runs of checks by type and result";
@@ -37,7 +37,7 @@ figures! {
     }
 }
 
-/// Starts runs.
+/// Starts check runs when they are due.
 #[derive(Clone)]
 pub(super) struct Runs {
     pub(super) shared: Arc<Shared>,
@@ -48,7 +48,7 @@ pub(super) struct Runs {
 }
 
 impl Runs {
-    /// Starts the task of each weight.
+    /// Spawns the dispatch task of each run class.
     pub(super) fn start(self, limits: &Limits) {
         let all = Arc::new(Semaphore::new(limits.runs_max));
         for (weight, places) in [
@@ -86,8 +86,8 @@ impl Runs {
         }
     }
 
-    /// What is carried out where the check says only a path: its service is asked, at the address
-    /// that the catalog has for it.
+    /// Resolves a check that only specifies a path against its service's port and address, or else
+    /// the node's address.
     fn at_service(&self, definition: &CheckDefinition) -> Option<Mechanism> {
         let state = self.shared.published.load();
         let service = state.service(definition.service_id.as_ref()?)?;
@@ -126,7 +126,7 @@ async fn take_place(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     place.expect("nobody closes the semaphore")
 }
 
-/// Hands the result of a run to the core when it goes, whatever became of the run.
+/// Reports the result of a run to the core when dropped, however the run ended.
 struct RunGuard {
     shared: Arc<Shared>,
     counts: Counts,

@@ -1,4 +1,5 @@
-//! The state that the tasks of `local` share: each change of the core is published, and wakes them.
+//! The state shared by the tasks of `local`. Each change of the core is published and wakes the
+//! affected tasks.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -33,9 +34,9 @@ pub(super) struct Shared {
     timer_wake: Notify,
     light_wake: Notify,
     heavy_wake: Notify,
-    /// Generation up to which the catalog was told.
+    /// The generation up to which the catalog has been synced.
     pub(super) synced: watch::Sender<u64>,
-    /// How many changes of what checks say are on the disk.
+    /// The number of check state changes that have been persisted.
     pub(super) noted: watch::Sender<u64>,
     /// Counts changes of services.
     pub(super) services_changed: watch::Sender<u64>,
@@ -73,7 +74,8 @@ impl Shared {
         self.core.lock().expect("no holder of this lock panics")
     }
 
-    /// Changes the core and publishes; the generation to wait for where the catalog is to be told.
+    /// Changes the core and publishes the result. Also returns the generation to wait for if the
+    /// catalog must be synced.
     pub(super) fn change<T>(
         &self,
         change: impl FnOnce(&mut Core, Instant) -> T,
@@ -102,7 +104,7 @@ impl Shared {
         (result, Some(told))
     }
 
-    /// Wakes the task that starts the runs of this weight.
+    /// Returns the signal that wakes the dispatcher of a run class.
     pub(super) fn turn_wake(&self, weight: Weight) -> &Notify {
         match weight {
             Weight::Light => &self.light_wake,
@@ -113,6 +115,7 @@ impl Shared {
     pub(super) fn publish(&self, core: &mut Core) {
         self.gauges.show(core);
         let (new, old) = (core.state(), self.published.load());
+        // The maps are persistent, so comparing pointers is enough to detect a change.
         let services_differ = !new.services.ptr_eq(&old.services);
         if services_differ || !new.checks.ptr_eq(&old.checks) {
             self.published.store(Arc::new(new.clone()));
@@ -122,7 +125,7 @@ impl Shared {
         }
     }
 
-    /// Calls the core whenever a deadline of any check is reached.
+    /// Ticks the core whenever one of its deadlines is reached.
     pub(super) async fn keep_time(&self) {
         loop {
             let next = self.core().next();

@@ -1,4 +1,4 @@
-//! What this agent has registered, as its API reads it.
+//! The registrations of this agent, as its API reads them.
 
 use std::sync::Arc;
 
@@ -14,22 +14,22 @@ use super::definition::CheckDefinition;
 pub struct LocalState {
     pub(super) services: OrdMap<ServiceId, Arc<Service>>,
     pub(super) checks: OrdMap<CheckId, Arc<LocalCheck>>,
-    /// Ids of the checks by service; those of the node under `None`.
+    /// Check IDs by service, with node checks under `None`.
     owned: OrdMap<Option<ServiceId>, OrdSet<CheckId>>,
     /// Number of checks by status.
     by_status: [usize; 3],
 }
 
-/// A check with what only its own agent knows.
+/// A check, with the details that only its own agent knows.
 #[derive(Clone, Debug)]
 pub struct LocalCheck {
-    /// As the catalog sees it, with the newest output.
+    /// The check as the catalog stores it, but with the latest output.
     pub check: Check,
     /// Name of its service when the check was registered; `None` for a check of the node.
     pub service_name: Option<ServiceName>,
     /// Tags of its service when the check was registered.
     pub service_tags: Arc<[Arc<str>]>,
-    /// How it was registered.
+    /// The definition that it was registered with.
     pub definition: Arc<CheckDefinition>,
 }
 
@@ -47,7 +47,7 @@ pub enum Health {
 }
 
 impl Health {
-    /// `passing`, `warning`, `critical` or `maintenance`.
+    /// Returns `passing`, `warning`, `critical` or `maintenance`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Passing => "passing",
@@ -59,27 +59,27 @@ impl Health {
 }
 
 impl LocalState {
-    /// All services by id.
+    /// Iterates over all services in ID order.
     pub fn services(&self) -> impl Iterator<Item = &Arc<Service>> {
         self.services.values()
     }
 
-    /// One service.
+    /// Returns the service with this ID.
     pub fn service(&self, id: &ServiceId) -> Option<&Arc<Service>> {
         self.services.get(id)
     }
 
-    /// All checks by id.
+    /// Iterates over all checks in ID order.
     pub fn checks(&self) -> impl Iterator<Item = &Arc<LocalCheck>> {
         self.checks.values()
     }
 
-    /// One check.
+    /// Returns the check with this ID.
     pub fn check(&self, id: &CheckId) -> Option<&Arc<LocalCheck>> {
         self.checks.get(id)
     }
 
-    /// The checks that decide the health of a service, by id: its own and those of the node.
+    /// Returns the checks that determine a service's health, its own and the node's, in ID order.
     pub fn checks_deciding(&self, service: &ServiceId) -> Vec<&Arc<LocalCheck>> {
         let own = self.owned.get(&Some(service.clone()));
         let node = self.owned.get(&None);
@@ -90,13 +90,13 @@ impl LocalState {
             .collect()
     }
 
-    /// The checks of the node itself, by id.
+    /// Iterates over the node's own checks in ID order.
     pub fn node_checks(&self) -> impl Iterator<Item = &Arc<LocalCheck>> {
         let ids = self.owned.get(&None).into_iter().flatten();
         ids.filter_map(|id| self.checks.get(id))
     }
 
-    /// Number of checks with this status.
+    /// Returns the number of checks with this status.
     pub fn count(&self, status: Status) -> usize {
         let [passing, warning, critical] = self.by_status;
         match status {
@@ -106,7 +106,7 @@ impl LocalState {
         }
     }
 
-    /// The worst of what the checks of a service and of the node say.
+    /// Returns the worst health among the checks of a service and of the node.
     pub fn health(&self, service: &ServiceId) -> Health {
         self.checks_deciding(service)
             .into_iter()
@@ -120,7 +120,7 @@ impl LocalState {
             .unwrap_or(Health::Passing)
     }
 
-    /// Ids of the checks of a service.
+    /// Returns the IDs of a service's checks.
     pub(super) fn checks_of(&self, service: &ServiceId) -> Vec<CheckId> {
         let own = self.owned.get(&Some(service.clone()));
         own.into_iter().flatten().cloned().collect()
@@ -137,7 +137,7 @@ impl LocalState {
         self.checks.insert(id, local);
     }
 
-    /// Shows a result of a check that there is.
+    /// Stores the result of a check, if the check exists.
     pub(super) fn put_report(&mut self, id: &CheckId, report: Report) {
         let Some(local) = self.checks.get_mut(id) else {
             return;

@@ -1,4 +1,4 @@
-//! Runs of checks that are due or in flight.
+//! The queue of check runs that are due or in flight.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -10,41 +10,41 @@ use herald_types::CheckId;
 
 use super::definition::CheckDefinition;
 
-/// Which bound a run counts against besides that of all runs.
+/// Which concurrency limit a run counts against, besides the limit on all runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Weight {
-    /// Sends a few packets, or looks into memory.
+    /// Sends a few packets, or reads from memory.
     Light,
     /// Starts a program.
     Heavy,
 }
 
-/// A run that may start now.
+/// A run that is ready to start.
 #[derive(Debug)]
 pub(super) struct Turn {
     pub(super) id: CheckId,
-    /// Tells this run from earlier ones of the same check.
+    /// Distinguishes this run from earlier runs of the same check.
     pub(super) number: u64,
     /// When it should have started.
     pub(super) due: Instant,
-    /// Fires once its result is no longer needed.
+    /// Cancelled when the result is no longer needed.
     pub(super) stop: CancellationToken,
 }
 
-/// A turn with what is to be done.
+/// A scheduled run with the check to execute.
 #[derive(Debug)]
 pub(super) struct Start {
     pub(super) turn: Turn,
     pub(super) definition: Arc<CheckDefinition>,
-    /// Most octets of output.
+    /// Maximum bytes of output.
     pub(super) octets_max: usize,
 }
 
-/// Runs that wait for their start, first come, first served, and those in flight: at most one for
-/// each check.
+/// FIFO queues of runs that are waiting to start, and the runs in flight. Each check has at most
+/// one run.
 ///
-/// **Invariant**: a queue is at most as long as was said at its start. A run that finds it full
-/// waits for its check's next turn.
+/// **Invariant**: a queue never exceeds the length given at construction. If it is full, the run is
+/// skipped until the check is next due.
 #[derive(Debug)]
 pub(super) struct Turns {
     light: VecDeque<(CheckId, u64)>,
@@ -58,7 +58,7 @@ pub(super) struct Turns {
 struct Run {
     number: u64,
     due: Instant,
-    /// Stops it when dropped; `None` while it waits for its start.
+    /// Cancels the run when dropped; `None` while it is queued.
     started: Option<DropGuard>,
 }
 
@@ -73,7 +73,7 @@ impl Turns {
         }
     }
 
-    /// Queues a run. Whether there was room.
+    /// Queues a run. Returns `false` if the queue is full.
     pub(super) fn push(&mut self, id: &CheckId, weight: Weight, due: Instant) -> bool {
         if self.queue(weight).len() >= self.length_max {
             return false;
@@ -90,10 +90,11 @@ impl Turns {
         true
     }
 
-    /// Takes the next run that is still wanted.
+    /// Takes the next run that has not been cancelled.
     pub(super) fn pop(&mut self, weight: Weight) -> Option<Turn> {
         loop {
             let (id, number) = self.queue(weight).pop_front()?;
+            // Cancelled runs stay in the queue, and are skipped here.
             let Some(run) = self.runs.get_mut(&id).filter(|run| run.number == number) else {
                 continue;
             };
@@ -109,7 +110,7 @@ impl Turns {
         }
     }
 
-    /// Takes note that a run has ended. Whether it is the one that is waited for.
+    /// Records that a run has finished. Returns whether it was the check's current run.
     pub(super) fn end(&mut self, id: &CheckId, number: u64) -> bool {
         let current = self.runs.get(id).is_some_and(|run| run.number == number);
         if current {
@@ -118,12 +119,12 @@ impl Turns {
         current
     }
 
-    /// Gives up the run of a check, if there is one.
+    /// Cancels the check's run, if it has one.
     pub(super) fn cancel(&mut self, id: &CheckId) {
         self.runs.remove(id);
     }
 
-    /// Whether runs wait for their start.
+    /// Returns whether any runs are queued.
     pub(super) fn has(&self, weight: Weight) -> bool {
         match weight {
             Weight::Light => !self.light.is_empty(),

@@ -1,4 +1,4 @@
-//! Failures of a start, a write, a read and a change of the servers.
+//! Errors from starting Raft, writing, reading and changing the membership.
 
 use std::time::Duration;
 
@@ -7,83 +7,83 @@ use serde::{Deserialize, Serialize};
 /// Failure to start Raft.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The system refuses a thread.
+    /// A thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] std::io::Error),
-    /// The log cannot be opened or read; the text names the file and, where it is damaged, the
-    /// repair.
+    /// The log cannot be opened or read. The message names the file and, if it is corrupt, the
+    /// remedy.
     #[error("{0}")]
     Log(String),
 }
 
-/// Failure to change the servers of the cluster. Safe to try again.
+/// Failure to change the cluster's membership. Safe to retry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// This server does not lead.
+    /// This server is not the leader.
     #[error("this server does not lead")]
     NotLeading,
-    /// Another change is under way.
+    /// Another change is in progress.
     #[error("another change of the servers is under way")]
     UnderWay,
-    /// It failed for another reason.
+    /// The change failed for another reason.
     #[error("{0}")]
     Failed(String),
 }
 
 /// Failure to make a read as fresh as requested. Nothing changed; safe to retry.
 ///
-/// Servers send it to each other: the order of the variants is fixed.
+/// Sent between servers, so the order of the variants is fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum FreshError {
-    /// There is no leader, or none was heard in time.
+    /// There is no leader, or it did not respond in time.
     #[error("No cluster leader")]
     NoLeader,
-    /// The leader could not show in time that it leads still.
+    /// The leader could not confirm its leadership in time.
     #[error("not ready to serve consistent reads")]
     NotReady,
 }
 
 /// Failure to get the outcome of a command.
 ///
-/// Servers send it to each other: the order of the variants is fixed.
+/// Sent between servers, so the order of the variants is fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ProposeError {
-    /// The queue is full. Nothing changed; safe to retry after a pause.
+    /// The queue is full. Nothing changed; safe to retry after a delay.
     #[error("too many writes are waiting, at most {limit} may")]
     Busy {
-        /// Commands that may wait.
+        /// The maximum number of queued commands.
         limit: usize,
     },
-    /// Not applied in time. It may still be applied; registrations may be repeated safely.
+    /// Not applied in time, but may still be applied. Registrations are safe to repeat.
     #[error("write may have been stored, but has no outcome (waited at most {limit:?})")]
     Deadline {
-        /// Longest wait.
+        /// The timeout.
         limit: Duration,
     },
-    /// There is no leader, the agent stops, or this server has stopped writing. Nothing changed.
+    /// There is no leader, the agent is shutting down, or this server has stopped writing. Nothing
+    /// changed.
     #[error("No cluster leader")]
     NoLeader,
-    /// Its operations are too many, or too long, for one entry of the log. Nothing changed; the same
-    /// command fails again.
+    /// The command is too large for one log entry. Nothing changed, and a retry would fail again.
     #[error("write has {octets} octets, at most {limit} are taken at once")]
     TooLarge {
-        /// Octets of the command in its stored form.
+        /// The encoded size of the command, in bytes.
         octets: usize,
-        /// Octets that are taken.
+        /// The maximum size, in bytes.
         limit: usize,
     },
-    /// The disk of this server is full: it can neither store anything nor follow a leader. Nothing
-    /// changed; safe to retry, at another server at once. Begins with the text by which client agents
-    /// know that.
+    /// This server's disk is full, so it can neither store entries nor follow a leader. Nothing
+    /// changed; safe to retry immediately on another server. The message starts with the text that
+    /// makes client agents do so.
     #[error("No cluster leader: no room for writes on the disk of this server")]
-    // A leader answers `NoLeader` instead, so that the follower waits for another one.
+    // A leader responds with `NoLeader` instead, so that the follower waits for a new one.
     #[serde(skip)]
     NoRoom,
-    /// The writes that wait take too much memory. Nothing changed; safe to retry after a pause.
+    /// The queued writes use too much memory. Nothing changed; safe to retry after a delay.
     #[error("too many writes are waiting, at most {max_bytes} bytes may")]
     #[serde(skip)]
     Backlog {
-        /// Bytes that may wait.
+        /// The maximum size of the queued commands, in bytes.
         max_bytes: usize,
     },
 }

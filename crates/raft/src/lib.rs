@@ -1,11 +1,12 @@
-//! One log of commands, replicated by Raft, that every server applies in the same order.
+//! A Raft-replicated log of commands, which every server applies in the same order.
 //!
-//! Owns the log and its disk (`log_store`), snapshots, the messages between servers on 8300
-//! (`network`), elections, and how a command gets from any server into the log (`proposer`). `store`
-//! gives commands their meaning; `leader` chooses the servers.
+//! This module owns the log and its storage (`log_store`), snapshots, server-to-server messages on
+//! port 8300 (`network`), elections, and the path of a command from any server into the log
+//! (`proposer`). `store` defines what commands mean, and `leader` decides which servers are
+//! members.
 //!
-//! **Invariant**: acknowledged means durable on a majority and applied here.
-//! **Invariant**: of the library, only this module names openraft. The bench of the log does too.
+//! **Invariant**: an acknowledged command is durable on a majority and applied on this server.
+//! **Invariant**: no other module of the library uses openraft. Only the log's benchmark does.
 
 mod core;
 mod error;
@@ -45,7 +46,7 @@ use herald_types::{Consistency, Index, NodeId, RequestContext};
 pub use error::{ChangeError, FreshError, ProposeError, StartError};
 #[cfg(fuzzing)]
 pub use log_store::reencode_entry;
-// For `benches/raft.rs`.
+// For the log's benchmark.
 #[doc(hidden)]
 pub use log_store::{LogStore, OpenError};
 pub use node::Storage;
@@ -58,51 +59,51 @@ pub use status::{Role, Server, Status};
 pub use types::{ClusterRelation, Contact, Identity, Peer, ServerId};
 
 keys! {
-    /// When the log is made shorter. A snapshot is also made after 64 MiB of commands.
+    /// When the log is compacted. A snapshot is also taken after 64 MiB of commands.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Compaction {
-        /// Number of log entries after which a server makes the next snapshot; 0 means the default.
+        /// Number of log entries after which a server takes the next snapshot; 0 means the default.
         entries: u64 = 65_536 => key_with("raft_snapshot_threshold", entry_count),
-        /// Number of entries that stay in the log behind a snapshot, up to 64 MiB; 0 means the
-        /// default. A follower that lags by more gets the snapshot.
+        /// Number of log entries retained after a snapshot, up to 64 MiB; 0 means the default. A
+        /// follower that lags further behind is sent the snapshot.
         kept: u64 = 10_240 => key_with("raft_trailing_logs", entry_count),
     }
 }
 
-/// Reads a number of entries. As in Consul, 0 stands for the default.
+/// Parses a number of entries. As in Consul, 0 means the default.
 fn entry_count(field: &mut Field<'_>) -> Option<u64> {
     field.integer(0..=16_777_216).filter(|count| *count > 0)
 }
 
 keys! {
-    /// How a server takes part.
+    /// The Raft settings of a server.
     #[derive(Clone, Debug)]
     pub struct Config {
         /// The id of this server.
         id: ServerId = id,
-        /// Its name and where it takes connections, as others are told at the bootstrap.
+        /// This server's name and address, as announced to the others at bootstrap.
         peer: Peer = peer,
-        /// Directory of the log and of snapshots; `None` keeps both in memory (`-dev`).
+        /// Directory for the log and snapshots. `None` keeps both in memory (`-dev`).
         directory: Option<PathBuf> = directory,
         /// Scales the timers of Raft. 1 to 5 all give a heartbeat of 100 ms and an election after
         /// 400 to 800 ms. 6 to 10 stretch these times; 10 doubles them.
         multiplier: u8 = 5 => integer("performance.raft_multiplier", 1..=10),
-        /// When snapshots are made, and how much of the log stays behind them.
+        /// When snapshots are taken, and how much of the log is retained.
         compaction: Compaction => part(),
-        /// Longest time that a request waits for the cluster to have a leader. A server that had a
-        /// leader fails reads earlier: within 2 s of losing it.
+        /// How long a request waits for the cluster to have a leader. A server that had a leader
+        /// fails reads sooner: within 2 s of losing it.
         hold: Duration = Duration::from_secs(7)
             => key("performance.rpc_hold_timeout").shown_as("RPCHoldTimeout", time),
-        /// Bounds of the queue of commands.
+        /// Limits of the proposal queue.
         bounds: Bounds,
-        /// How other servers are called; `None` without TLS.
+        /// TLS for connections to other servers, if configured.
         tls: Option<Tls>,
     }
     pub fn new(id: ServerId, peer: Peer, directory: Option<PathBuf>);
 }
 
 impl Config {
-    /// A server on its own with its log in memory, as tests and `-dev` want it.
+    /// Returns the settings for a single server with an in-memory log, for tests and `-dev`.
     pub fn in_memory(id: NodeId, name: &str, address: SocketAddr) -> Self {
         Self {
             id: id.into(),
@@ -120,35 +121,35 @@ impl Config {
     }
 }
 
-/// Where gossip has the servers: a hint for the search of one that is not where the log has it.
+/// Server addresses from gossip, used as hints when a server is not at its address in the log.
 pub trait Peers: Send + Sync + 'static {
-    /// Where the server is said to take connections; `None` if gossip does not know it.
+    /// Returns the address that gossip has for the server, if any.
     fn address(&self, id: ServerId) -> Option<SocketAddr>;
 }
 
-/// No hints: only the addresses in the log count.
+/// No hints: only the addresses in the log are used.
 impl Peers for () {
     fn address(&self, _: ServerId) -> Option<SocketAddr> {
         None
     }
 }
 
-/// A change of the cluster's servers. Only the leader carries it out.
+/// A change to the cluster's membership. Only the leader can make one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// A server that learns, without a vote (yet).
+    /// Adds a server as a learner, without a vote.
     AddLearner(ServerId, Peer),
-    /// Learners get votes, all at once.
+    /// Promotes learners to voters, in one step.
     Promote(BTreeSet<ServerId>),
-    /// Servers go, all at once: either voters or learners.
+    /// Removes servers in one step. They must be all voters or all learners.
     Remove(BTreeSet<ServerId>),
-    /// A server is known by another name or address from now on.
+    /// Updates the name or address of a server.
     Update(ServerId, Peer),
-    /// Finishes a change that was left half done: see [`Status::unsettled`].
+    /// Completes an interrupted change. See [`Status::unsettled`].
     Settle,
 }
 
-/// This server's part in the cluster. Clones lead to the same; with the last one, it ends.
+/// A handle to this server's Raft node. The node stops when the last clone is dropped.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Raft {{ .. }}")]
 pub struct Raft {
@@ -158,8 +159,8 @@ pub struct Raft {
     handler: Arc<dyn ConnectionHandler>,
 }
 
-/// Starts Raft around the catalog's one writer, on what the server has kept. Once this returns, the
-/// log is applied up to where it was known to be committed.
+/// Starts Raft from `storage`, applying commands through `writer`. On return, the log has been
+/// applied up to the last known commit index.
 ///
 /// # Errors
 /// [`StartError`].
@@ -178,19 +179,19 @@ pub async fn start(
     node::start(storage, writer, wires, metrics, tasks).await
 }
 
-/// A cluster of one server with its log in memory, which leads once this returns.
+/// Starts a single-server cluster with an in-memory log. The server is the leader on return.
 ///
 /// # Panics
-/// The system refuses a thread.
+/// A thread cannot be spawned.
 pub async fn alone(writer: Writer, metrics: &Metrics, tasks: &Tasks) -> Raft {
     let address = SocketAddr::from(([127, 0, 0, 1], 8300));
     alone_at(address, writer, metrics, tasks).await
 }
 
-/// Starts a cluster of one server as [`alone`] does, known by `address`.
+/// Like [`alone`], with `address` as the server's advertised address.
 ///
 /// # Panics
-/// The system refuses a thread.
+/// A thread cannot be spawned.
 pub async fn alone_at(
     address: SocketAddr,
     writer: Writer,
@@ -210,27 +211,27 @@ pub async fn alone_at(
 }
 
 impl Raft {
-    /// The id of this server.
+    /// Returns the id of this server.
     pub fn id(&self) -> ServerId {
         self.node.core.id
     }
 
-    /// What this server knows of the cluster now.
+    /// Returns this server's current view of the cluster.
     pub fn status(&self) -> Arc<Status> {
         Arc::clone(&self.status.borrow())
     }
 
-    /// Changes whenever that does (but for contact and positions in the log alone; the first one
-    /// that is applied counts).
+    /// Subscribes to the status. Changes to the last contact or to log indexes alone do not notify,
+    /// except when the first entry is applied.
     pub fn status_changed(&self) -> watch::Receiver<Arc<Status>> {
         self.status.clone()
     }
 
-    /// Puts `command` into the log, by way of the leader if that is another server, and waits until
-    /// it is applied here. While there is no leader it waits for one, at most `hold`.
+    /// Appends `command` to the log, forwarding it to the leader if necessary, and waits until it
+    /// is applied locally. If there is no leader, waits for one up to the hold timeout.
     ///
     /// # Errors
-    /// [`ProposeError`]; only after `Deadline` may the command have changed state.
+    /// [`ProposeError`]. The command may have changed state only after `Deadline`.
     pub async fn propose(
         &self,
         context: &RequestContext,
@@ -239,8 +240,8 @@ impl Raft {
         self.propose_with(context, command, ()).await
     }
 
-    /// As [`Raft::propose`]. Drops `held` once the command has its outcome, also where the caller has
-    /// gone before.
+    /// Like [`Raft::propose`], but holds a guard until the command has an outcome, even if the
+    /// caller is cancelled first.
     ///
     /// # Errors
     /// As [`Raft::propose`].
@@ -263,7 +264,7 @@ impl Raft {
         };
         let outcome = self.node.on_thread(outcome).await;
         outcome.unwrap_or_else(|| {
-            // What was dropped half-way may be in the log already.
+            // A proposal that was dropped part-way may already be in the log.
             Err(if begun.load(Ordering::Relaxed) {
                 ProposeError::Deadline { limit }
             } else {
@@ -272,20 +273,20 @@ impl Raft {
         })
     }
 
-    /// Has this server, as the leader, put the time into commands whenever `rule` allows it. Only the
-    /// first rule counts; without one, commands get no time.
+    /// Makes this server, while it is the leader, add a timestamp to commands whenever `rule`
+    /// allows. Only the first call has any effect. Without a rule, commands have no timestamp.
     pub fn stamp_commands_if(&self, rule: impl Fn(&Status) -> bool + Send + Sync + 'static) {
         self.node.core.stamp_rule.get_or_init(|| Box::new(rule));
     }
 
-    /// Whether the rule of [`Raft::stamp_commands_if`] allows a time now.
+    /// Returns whether the rule from [`Raft::stamp_commands_if`] currently allows timestamps.
     pub fn stamps_commands(&self) -> bool {
         self.node.core.stamps()
     }
 
-    /// Waits until what is applied here is as fresh as `consistency` asks for: stale reads at once;
-    /// default ones as fresh as the leader is under its lease; consistent ones as fresh as the
-    /// leader is after it has heard from a majority. Returns a position that is applied here.
+    /// Waits until the local state is as fresh as `consistency` requires, and returns an index that
+    /// is applied locally. Stale reads return immediately. Default reads catch up with the leader
+    /// under its lease, and consistent reads with the leader after a majority has confirmed it.
     ///
     /// # Errors
     /// [`FreshError`].
@@ -299,12 +300,12 @@ impl Raft {
         fresh.unwrap_or(Err(FreshError::NoLeader))
     }
 
-    /// Waits until [`Status::leader_lost`] holds.
+    /// Waits until [`Status::leader_lost`] is true.
     pub async fn leader_lost(&self) {
         self.node.core.leader_lost().await;
     }
 
-    /// Founds the cluster with these servers as voters. A server that has a log refuses.
+    /// Bootstraps the cluster with `servers` as voters. Fails if this server already has a log.
     ///
     /// # Errors
     /// [`ChangeError::Failed`].
@@ -314,24 +315,25 @@ impl Raft {
         self.node.change_on_thread(found).await
     }
 
-    /// Whether the server at `address` is in a cluster already.
+    /// Returns whether the server at `address` already belongs to a cluster.
     ///
     /// # Errors
-    /// It cannot be reached, or does not answer.
+    /// The server is unreachable or does not respond.
     pub async fn is_in_cluster(&self, address: SocketAddr) -> std::io::Result<bool> {
         self.node.core.asks.is_in_cluster(address).await
     }
 
-    /// Asks the server at `address` for its identity, without telling it of this server's cluster.
+    /// Requests the identity of the server at `address`, without revealing this server's cluster
+    /// id.
     ///
     /// # Errors
-    /// It cannot be reached, does not answer, or another server is there.
+    /// The server is unreachable or does not respond, or a different server is at that address.
     pub async fn identify(&self, id: ServerId, address: SocketAddr) -> std::io::Result<Identity> {
         self.node.core.asks.identify(id, address).await
     }
 
-    /// Changes the cluster's servers; returns once that is committed. A learner that is added need not
-    /// have caught up yet.
+    /// Changes the membership and returns once the change is committed. A new learner may not have
+    /// caught up yet.
     ///
     /// # Errors
     /// [`ChangeError`].
@@ -339,32 +341,32 @@ impl Raft {
         self.node.change(change).await
     }
 
-    /// How the other servers of the cluster have answered this one, if it leads; empty elsewhere.
+    /// Returns the leader's contact with each other server. Empty if this server is not the leader.
     pub fn contacts(&self) -> BTreeMap<ServerId, Contact> {
         self.node.core.contacts()
     }
 
-    /// From now on this server says, when the leader calls it, that it is about to leave for good.
+    /// Makes this server report from now on, when the leader asks, that it is leaving permanently.
     pub fn announce_leave(&self) {
         self.node.core.leaving.store(true, Ordering::Relaxed);
     }
 
-    /// If this server leads, makes another voter lead, and waits for that, at most a few seconds.
-    /// Whether this server does not lead any more.
+    /// If this server is the leader, transfers leadership to another voter, waiting a few seconds
+    /// at most. Returns whether this server is no longer the leader.
     pub async fn step_down(&self) -> bool {
         let core = self.node.core.clone();
         let moved = self.node.on_thread(async move { core.step_down().await });
-        // A server that has stopped does not lead.
+        // A stopped server is not the leader.
         moved.await.unwrap_or(true)
     }
 
-    /// Serves other servers' connections (first octet 0x48).
+    /// Returns the handler for connections from other servers (protocol byte 0x48).
     pub fn handler(&self) -> Arc<dyn ConnectionHandler> {
         Arc::clone(&self.handler)
     }
 }
 
-/// Locks a mutex even if it is poisoned: no change in this module is left half made by a panic.
+/// Locks a mutex, ignoring poisoning: no panic in this module leaves an update half done.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

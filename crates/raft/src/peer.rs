@@ -1,5 +1,5 @@
-//! The interface between servers, whatever carries the messages: `network` decodes and asks, the node
-//! behind it answers.
+//! The server-to-server interface, independent of the transport. `network` decodes requests and the
+//! node handles them.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -18,7 +18,7 @@ use super::types::{
 };
 use super::{FreshError, Identity, ProposeError};
 
-/// A failure of the node itself, as text: it has stopped, or its storage failed.
+/// A failure of the node itself: it has stopped, or its storage failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NodeFailure(pub(super) String);
@@ -26,29 +26,29 @@ pub(super) struct NodeFailure(pub(super) String);
 /// A server's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Introduction {
-    /// Its name, and where it takes connections.
+    /// The server's name and address.
     pub(super) peer: Peer,
-    /// Whether it is about to leave its cluster for good.
+    /// Whether the server is about to leave its cluster permanently.
     pub(super) leaving: bool,
 }
 
-/// The answers of one server.
+/// Handles requests from other servers.
 #[async_trait]
 pub(super) trait Answers: Send + Sync + 'static {
-    /// Entries of the leader, or its heartbeat.
+    /// Handles entries or a heartbeat from the leader.
     async fn append(&self, request: AppendRequest) -> Result<AppendResponse, NodeFailure>;
 
-    /// A candidate asks for this server's vote; with `before`, whether it would get it (pre-vote).
+    /// Handles a candidate's vote request, or its pre-vote request if the flag is set.
     async fn vote(&self, request: VoteRequest, before: bool) -> Result<VoteResponse, NodeFailure>;
 
-    /// Where the octets of a snapshot that server `from` sends are to be kept until it is whole. If
-    /// `from` leads, as far as this server knows, another sender's unfinished snapshot makes room.
+    /// Creates the buffer for a snapshot being received from `from`. If `from` is the known leader,
+    /// an unfinished snapshot from another sender is discarded.
     ///
     /// # Errors
-    /// There is no room, or one is being received already.
+    /// There is no space, or another snapshot is already being received.
     fn incoming(&self, from: ServerId) -> Result<PartialSnapshot, NodeFailure>;
 
-    /// A snapshot of the leader has arrived whole.
+    /// Installs a snapshot that has been received completely.
     async fn install(
         &self,
         vote: Vote,
@@ -56,53 +56,53 @@ pub(super) trait Answers: Send + Sync + 'static {
         image: Image,
     ) -> Result<SnapshotResponse, NodeFailure>;
 
-    /// The leader gives its place to another server.
+    /// Handles a leadership transfer.
     async fn transfer(&self, request: TransferRequest) -> Result<TransferResponse, NodeFailure>;
 
-    /// A follower forwards commands in their stored form, in this order. One result each.
+    /// Proposes encoded commands forwarded by a follower, in order. Returns one result per command.
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>>;
 
-    /// A follower asks for the position that a read must have seen.
+    /// Returns the index that a follower must apply before it serves a read.
     async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshError>;
 
-    /// The cluster that this server is in; `None` before it has entered one.
+    /// Returns this server's cluster id, or `None` before it has joined a cluster.
     fn cluster(&self) -> Option<u128>;
 
-    /// Enters a cluster whose leader has given this server a part of its log.
+    /// Joins the cluster whose leader has sent this server part of its log.
     ///
     /// # Errors
-    /// It is in another one, or cannot keep that.
+    /// This server belongs to another cluster, or cannot persist the id.
     async fn enter(&self, cluster: u128) -> Result<(), NodeFailure>;
 
-    /// Whether this server has a log, so that it is a part of a cluster already. A vote that it has
-    /// given makes it none.
+    /// Returns whether this server has a log, and so belongs to a cluster. Having voted is not
+    /// enough.
     fn is_initialized(&self) -> bool;
 
-    /// What this server says of itself.
+    /// Returns this server's description of itself.
     fn introduction(&self) -> Introduction;
 
-    /// What this server has counted up to.
+    /// Returns this server's current term and last log index.
     fn newest(&self) -> Newest;
 
-    /// Whether another server of the cluster is at that address.
+    /// Returns whether another server of the cluster has this address.
     fn is_member(&self, address: IpAddr) -> bool;
 }
 
-/// Failure to get an answer from another server.
+/// Failure to get a response from another server.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AskError {
-    /// Nothing was sent, so nothing was done.
+    /// The request was not sent, so it had no effect.
     #[error("{0}")]
     NotSent(String),
-    /// It was sent, and may have been carried out.
+    /// The request was sent and may have been executed.
     #[error("{0}")]
     Unknown(String),
 }
 
-/// The questions of a server to another one: the calling side of the last methods of [`Answers`].
+/// Sends requests to other servers: the client side of the non-openraft methods of [`Answers`].
 #[async_trait]
 pub(super) trait Asks: Send + Sync + 'static {
-    /// Forwards commands to the server that is taken for the leader. One result each.
+    /// Forwards commands to the presumed leader. Returns one result per command.
     async fn propose(
         &self,
         leader: ServerId,
@@ -110,7 +110,7 @@ pub(super) trait Asks: Send + Sync + 'static {
         commands: Vec<Bytes>,
     ) -> Result<Vec<Result<Outcome, ProposeError>>, AskError>;
 
-    /// Asks for the position that a read must have seen.
+    /// Requests the index that must be applied before a read is served.
     async fn read_index(
         &self,
         leader: ServerId,
@@ -118,9 +118,10 @@ pub(super) trait Asks: Send + Sync + 'static {
         consistency: Consistency,
     ) -> Result<Result<Index, FreshError>, AskError>;
 
-    /// Whether the server there is in a cluster.
+    /// Returns whether the server at `address` belongs to a cluster.
     async fn is_in_cluster(&self, address: SocketAddr) -> io::Result<bool>;
 
-    /// Asks server `id` there for its identity, without telling it of this server's cluster.
+    /// Requests the identity of server `id` at `address`, without revealing this server's cluster
+    /// id.
     async fn identify(&self, id: ServerId, address: SocketAddr) -> io::Result<Identity>;
 }

@@ -1,14 +1,15 @@
-//! A way back for a cluster that has lost its majority for good: the log of one server, changed while
-//! that server does not run.
+//! Recovers a cluster that has permanently lost its quorum, by editing the log of one stopped
+//! server.
 //!
-//! One server goes on alone with what it has, as a cluster with a new id; the others enter it as new.
-//! Keeping more would save nothing: of the logs that are left, the one that ends in the greatest term,
-//! and there at the greatest position, has every committed entry that any of them has. And it would not
-//! be safe: each log would end in an entry that was added by hand, by which Raft could not tell which
-//! of them lacks something.
-//! **Invariant**: a server with its old log is refused by the new cluster, as it refuses that one, so
-//! the old voters can neither outvote the new one nor mix with it. They can still go on as the old
-//! cluster, beside the new one: none may start with its old log.
+//! That server continues alone, as a cluster with a new id, and the others join it as new servers.
+//! Keeping more than one log would gain nothing: the surviving log with the highest last term, and
+//! then the highest index, has every committed entry that any of them has. It would also be unsafe:
+//! each log would end in a hand-made entry, so Raft could not tell which of them is missing
+//! entries.
+//!
+//! **Invariant**: the new cluster and a server with its old log reject each other, so the old
+//! voters can neither outvote the new one nor mix with it. They can still run as the old cluster
+//! alongside the new one, so none may be started with its old log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -28,9 +29,9 @@ use super::snapshots::Kept;
 use super::status::Server;
 use super::types::{Entry, LogId, Peer, ServerId, Vote};
 
-/// Longest wait until the log is closed.
+/// Maximum wait for the log to close.
 const END: Duration = Duration::from_secs(10);
-/// Directories that were put aside before, at most.
+/// Limit on the number of directories that have been moved aside.
 const ASIDE_MAX: u32 = 1_000;
 
 /// Failure to recover a log. Nothing changed, unless the disk failed.
@@ -39,16 +40,16 @@ pub enum RecoverError {
     /// There is no log.
     #[error("{0} has no Raft log: is this the data directory of a server that was in a cluster?")]
     Missing(PathBuf),
-    /// The server runs.
+    /// The server is running.
     #[error("the server with the log in {0} is running: stop it first")]
     Running(PathBuf),
-    /// The log does not open.
+    /// The log cannot be opened.
     #[error("{0}")]
     Open(String),
-    /// The log does not know its own server.
+    /// The log does not list its own server as a member.
     #[error("this server was never told who is in its cluster, so it has nothing to go on with")]
     Stranger,
-    /// The server that is to be kept is none of this cluster. Nothing was changed.
+    /// The server to keep is not a member of this cluster. Nothing was changed.
     #[error("no server {0} is in this server's cluster: nothing was changed")]
     Unknown(ServerId),
     /// The disk failed.
@@ -56,7 +57,7 @@ pub enum RecoverError {
     Io(#[from] io::Error),
 }
 
-/// The log of a server that does not run. No other process can open it meanwhile.
+/// The log of a stopped server. No other process can open it while this exists.
 #[derive(Debug)]
 pub struct StoppedServer {
     directory: PathBuf,
@@ -92,26 +93,26 @@ impl StoppedServer {
         })
     }
 
-    /// The id of this server.
+    /// Returns the id of this server.
     pub fn id(&self) -> ServerId {
         self.id
     }
 
-    /// The servers of the cluster, as this one knows them.
+    /// Returns the cluster's servers, according to this log.
     pub fn servers(&self) -> &[Server] {
         &self.servers
     }
 
-    /// Term and position of the last entry: what decides which server has the most.
+    /// Returns the term and index of the last entry, which show which server is most up to date.
     pub fn last(&self) -> (u64, u64) {
         let last = self.log.last();
         last.map_or((0, 0), |last| (last.leader_id.term, last.index))
     }
 
-    /// Makes this server the only one of a new cluster, with everything that is in its log.
+    /// Makes this server the only member of a new cluster, keeping its whole log.
     ///
     /// # Errors
-    /// [`RecoverError::Stranger`], [`RecoverError::Io`]; after the latter it may be done again.
+    /// [`RecoverError::Stranger`] or [`RecoverError::Io`]. The latter is safe to retry.
     pub async fn go_on_alone(&mut self) -> Result<Peer, RecoverError> {
         let own = self.servers.iter().find(|server| server.id == self.id);
         let peer = own.ok_or(RecoverError::Stranger)?.peer.clone();
@@ -123,7 +124,8 @@ impl StoppedServer {
             vec![[self.id].into()],
             BTreeMap::from([(self.id, peer.clone())]),
         );
-        // The new id first: should this end half-way, the old cluster does not take the server in.
+        // Write the new id first, so that the old cluster rejects this server even if recovery is
+        // interrupted.
         self.log.set_cluster(rand::random()).await?;
         self.log.save_vote(&vote).await?;
         let entry = Entry {
@@ -131,16 +133,15 @@ impl StoppedServer {
             payload: EntryPayload::Membership(servers.map_err(io::Error::other)?),
         };
         self.log.append_durably(entry).await?;
-        // What it may lack is lost.
+        // Any missing entries are lost now, so the server may vote again.
         forget_lack(&self.directory)?;
         Ok(peer)
     }
 
-    /// Renames the directory of the log, so that this server enters a cluster as new when it starts.
-    /// The new name.
+    /// Renames the log directory, so that this server starts as a new one. Returns the new path.
     ///
     /// # Errors
-    /// The system refuses.
+    /// The directory cannot be renamed.
     pub fn put_aside(&self) -> Result<PathBuf, RecoverError> {
         for number in 1..ASIDE_MAX {
             let aside = self.directory.with_extension(format!("old-{number}"));
@@ -164,7 +165,8 @@ impl StoppedServer {
     }
 }
 
-/// The servers of the newest membership entry; where the log has none, of the snapshot.
+/// Returns the servers in the log's latest membership entry, or in the snapshot if the log has
+/// none.
 async fn servers(log: &LogStore, directory: &Path) -> Result<Vec<Server>, RecoverError> {
     let mut log = log.clone();
     let mut entries = pin!(log.entries_stream(..).await);

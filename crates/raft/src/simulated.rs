@@ -1,5 +1,5 @@
-//! A network in memory between servers in one process, for tests: it delays, loses and cuts, from
-//! one seed.
+//! An in-memory network for tests with several servers in one process. It delays, drops and
+//! partitions messages, driven by one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -29,7 +29,7 @@ use super::snapshots::Image;
 use super::types::{Peer, ServerId, Types};
 use super::{FreshError, Identity, ProposeError};
 
-/// How long somebody waits for an answer that is lost.
+/// How long a caller waits for a response that was lost.
 const LOST: Duration = Duration::from_millis(150);
 
 /// The network of one test.
@@ -38,18 +38,18 @@ pub(super) struct Simulated(Arc<Mutex<State>>);
 
 struct State {
     random: StdRng,
-    /// Longest delay of one message.
+    /// Maximum delay of one message.
     delay: Duration,
-    /// Messages of a thousand that are lost.
+    /// Messages lost per thousand.
     lost: u32,
-    /// From whom to whom nothing gets through.
+    /// The (from, to) pairs between which nothing is delivered.
     cut: BTreeSet<(ServerId, ServerId)>,
     servers: BTreeMap<ServerId, Weak<Node>>,
-    /// Snapshots that arrived whole.
+    /// The number of snapshots received completely.
     snapshots: usize,
 }
 
-/// What happens to one message.
+/// The fate of one message.
 struct Passage {
     delay: Duration,
     arrives: bool,
@@ -71,7 +71,7 @@ impl Simulated {
         self.0.lock().unwrap()
     }
 
-    /// What a server needs to speak to the others.
+    /// Returns the transport for server `id`.
     pub(super) fn of(
         &self,
         id: ServerId,
@@ -85,24 +85,24 @@ impl Simulated {
         (connection.clone(), Arc::new(connection), cluster)
     }
 
-    /// The server can be reached from now on.
+    /// Makes the server reachable.
     pub(super) fn connect(&self, node: &Arc<Node>) {
         let id = node.core.id;
         self.state().servers.insert(id, Arc::downgrade(node));
     }
 
-    /// Loses so many messages of a thousand, and delays the others by up to `delay`.
+    /// Drops `lost` messages per thousand, and delays the rest by up to `delay`.
     pub(super) fn disturb(&self, lost: u32, delay: Duration) {
         let mut state = self.state();
         (state.lost, state.delay) = (lost, delay);
     }
 
-    /// Nothing gets from one to the other.
+    /// Drops all messages from `from` to `to`.
     pub(super) fn cut(&self, from: ServerId, to: ServerId) {
         self.state().cut.insert((from, to));
     }
 
-    /// Nothing gets to the server or from it.
+    /// Drops all messages to and from the server.
     pub(super) fn isolate(&self, id: ServerId) {
         let mut state = self.state();
         let others: Vec<_> = state.servers.keys().copied().collect();
@@ -111,7 +111,7 @@ impl Simulated {
         }
     }
 
-    /// Everything gets through.
+    /// Removes all partitions.
     pub(super) fn heal(&self) {
         self.state().cut.clear();
     }
@@ -132,17 +132,17 @@ impl Simulated {
     }
 }
 
-/// Why there is no answer.
+/// Why there is no response.
 enum Lost {
-    /// The message did not arrive.
+    /// The request was lost.
     There,
-    /// The answer did not arrive.
+    /// The response was lost.
     Back,
     /// The other server failed.
     Failed(String),
 }
 
-/// From one server to another.
+/// A one-way link from one server to another.
 #[derive(Clone)]
 pub(super) struct Connection {
     network: Simulated,

@@ -1,4 +1,4 @@
-//! The status of the cluster, as other modules read it.
+//! The cluster status that Raft publishes to other modules.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use herald_types::Index;
 
 use super::types::{Peer, ServerId};
 
-/// A server of the cluster, as the log has it.
+/// A member of the cluster, as recorded in the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Its id.
+    /// The server's id.
     pub id: ServerId,
-    /// Its name and where it was last.
+    /// The server's name and last known address.
     pub peer: Peer,
-    /// Whether it votes; else it only learns.
+    /// Whether the server is a voter rather than a learner.
     pub voter: bool,
 }
 
 impl Server {
-    /// Lists the servers of a membership, by id.
+    /// Lists the servers of a membership, ordered by id.
     pub(super) fn all_of(membership: &Membership<ServerId, Peer>) -> Vec<Self> {
         let voters: Vec<_> = membership.voter_ids().collect();
         let server = |(id, peer): (&ServerId, &Peer)| Self {
@@ -37,53 +37,54 @@ impl Server {
 /// The role of this server in its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
-    /// It leads, and a majority has confirmed that recently.
+    /// The leader, recently confirmed by a majority.
     Leader,
-    /// It follows a leader, or looks for one.
+    /// A voter that follows a leader or is looking for one.
     #[default]
     Follower,
-    /// It only learns: it has no vote (yet).
+    /// A member without a vote.
     Learner,
-    /// It has stopped: its storage failed, or an entry could not be applied. Reads go on.
+    /// Stopped because storage failed or an entry could not be applied. Reads are still served.
     Stopped,
 }
 
-/// This server's knowledge of the cluster.
+/// This server's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// What this server is.
+    /// This server's role.
     pub role: Role,
-    /// Term that it is in; 0 before the first election.
+    /// The current term; 0 before the first election.
     pub term: u64,
     /// The leader, as far as this server knows.
     pub leader: Option<ServerId>,
-    /// Where the leader takes connections.
+    /// The leader's address.
     pub leader_address: Option<SocketAddr>,
-    /// Whether writes may be committed that this server does not see: it has been without a leader
-    /// for longer than an election takes, has applied nothing for 5 s although it is behind, or has
-    /// stopped. Reads that are not stale fail at once then.
+    /// Whether this server may be missing committed writes: it has had no leader for longer than an
+    /// election takes, has applied nothing for 5 s while behind, or has stopped. Non-stale reads
+    /// then fail immediately.
     pub leader_lost: bool,
-    /// When this server last heard from a leader (or, leading, from a majority); `None` before the
-    /// first time.
+    /// When this server last heard from a leader or, as the leader, from a majority. `None` if it
+    /// never has.
     pub heard: Option<Instant>,
-    /// All servers of the newest membership that is known; empty before the bootstrap.
+    /// The servers in the latest known membership; empty before bootstrap.
     pub servers: Vec<Server>,
-    /// Whether a change of them is half done: the majorities of before and after are both asked
-    /// for. Stays so if the leader that made the change ended amid it.
+    /// Whether the cluster is in joint consensus, needing majorities of both the old and the new
+    /// voters. It stays so if the leader failed in the middle of a change.
     pub unsettled: bool,
-    /// Whether this server lacks what it may have had once: its log was taken away, or it is new.
+    /// Whether this server may be missing entries that it once had, because its log was removed or
+    /// it is new.
     pub lacking: bool,
-    /// Newest position in the log.
+    /// The index of the last log entry.
     pub last_log: Index,
-    /// Position up to which the log is committed, as far as this server knows.
+    /// The commit index, as far as this server knows.
     pub committed: Index,
-    /// Position up to which it is applied here.
+    /// The index of the last entry applied locally.
     pub applied: Index,
 }
 
 impl Status {
-    /// How long ago this server last heard from a leader; zero on the leader, `None` if it never
-    /// did.
+    /// Returns the time since this server last heard from a leader: zero on the leader, `None` if
+    /// it never has.
     pub fn last_contact(&self, now: Instant) -> Option<Duration> {
         match self.role {
             Role::Leader => Some(Duration::ZERO),
@@ -91,14 +92,14 @@ impl Status {
         }
     }
 
-    /// Whether it leads.
+    /// Returns whether this server is the leader.
     pub fn leads(&self) -> bool {
         self.role == Role::Leader
     }
 
-    /// Whether there is a state of the catalog here that the cluster had, on the server `own`. A new
-    /// server lacks what others have until it has caught up. A voter has; a learner has once
-    /// everything is applied that it knows to be committed.
+    /// Returns whether the local server, `own`, holds a state that the cluster once had. A new
+    /// server does not until it has caught up. A voter does, and so does a learner that has applied
+    /// everything it knows to be committed.
     pub fn has_state(&self, own: ServerId) -> bool {
         let in_cluster =
             |server: &Server| server.id == own && (server.voter || self.applied >= self.committed);
@@ -106,7 +107,7 @@ impl Status {
         self.leads() || (has_log && self.servers.iter().any(in_cluster))
     }
 
-    /// Whether it is a part of a cluster, so that it must never found another one.
+    /// Returns whether this server belongs to a cluster, and so must never bootstrap another.
     pub fn is_initialized(&self) -> bool {
         !self.servers.is_empty()
     }

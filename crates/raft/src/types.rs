@@ -1,4 +1,4 @@
-//! The types that herald gives openraft: servers, and the content of log entries.
+//! herald's type configuration for openraft: server ids, addresses and log entry payloads.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ use herald_store::Outcome;
 use herald_types::{Index, NodeId};
 
 openraft::declare_raft_types!(
-    /// The types of this program's log.
+    /// The openraft type configuration.
     pub Types:
         D = Proposal,
         R = Reply,
@@ -33,7 +33,7 @@ pub(super) type TransferRequest = openraft::raft::TransferLeaderRequest<Types>;
 pub(super) type TransferResponse = openraft::raft::TransferLeaderResponse<Types>;
 pub(super) type SnapshotResponse = openraft::raft::SnapshotResponse<Types>;
 
-/// The id of a server in the log: the id of its node.
+/// A server's id in Raft, which is its node id.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ServerId(pub u128);
 
@@ -58,38 +58,39 @@ impl From<NodeId> for ServerId {
 /// The name and address of a server in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Name of its node.
+    /// The server's node name.
     pub name: String,
-    /// Where it took connections (port 8300) when it was last written down. Gossip may know better.
+    /// The last recorded address of its server port (8300). Gossip may have a newer one.
     pub address: SocketAddr,
 }
 
-/// How another server has answered the leader.
+/// The leader's contact with another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Contact {
-    /// Whether it answers now.
+    /// Whether the server is currently responding.
     pub answers: bool,
-    /// Time since its last answer; `None` before the first.
+    /// Time since its last response; `None` before the first.
     pub silent: Option<Duration>,
-    /// How far it has got with the log; `None` if that is unknown yet.
+    /// The highest index known to be replicated to it; `None` if not known yet.
     pub matched: Option<Index>,
 }
 
-/// The answer of a server that was asked for its identity.
+/// A server's response to an identity request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Its name, and where it takes connections.
+    /// The server's name and address.
     pub peer: Peer,
-    /// How it stands to the cluster of this server.
+    /// How the server relates to this server's cluster.
     pub standing: ClusterRelation,
-    /// Whether it is about to leave its cluster for good.
+    /// Whether the server is about to leave its cluster permanently.
     pub leaving: bool,
 }
 
-/// How another server stands to the cluster of this one.
+/// How another server relates to this server's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterRelation {
-    /// It has proven that it is in the same cluster. Only then the rest of what it says is proven.
+    /// It has proved that it is in the same cluster. Only then is the rest of its identity
+    /// authenticated.
     Proven,
     /// It is in no cluster.
     Free,
@@ -97,13 +98,13 @@ pub enum ClusterRelation {
     Foreign,
 }
 
-/// A command in its stored form (`store::stored`): encoded once, then the same octets on the wire
-/// and on the disk of every server.
+/// An encoded command (`store::stored`). It is encoded once, and the same bytes go on the wire and
+/// on every server's disk.
 #[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[display("a command of {} octets", _0.len())]
 pub struct Proposal(#[serde(with = "octet_string")] pub Bytes);
 
-/// Serialises [`Bytes`] as one string, not octet by octet.
+/// Serialises [`Bytes`] as one byte string rather than as a sequence.
 pub(super) mod octet_string {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -117,21 +118,20 @@ pub(super) mod octet_string {
     }
 }
 
-/// Servers of one cluster, voters or not. A membership entry lists all of them, and is refused if it
-/// has more.
+/// Maximum servers in a cluster, including learners. A membership entry with more is rejected.
 pub(super) const SERVERS_MAX: usize = 64;
 
-/// The outcome of an entry; `None` if the entry is no command. It is never sent in this form, but
-/// openraft wants it to be serialisable.
+/// The outcome of applying an entry; `None` if it is not a command. It is never sent in this form,
+/// but openraft requires it to be serialisable.
 #[derive(Clone, Debug, Display, PartialEq, Eq, Serialize, Deserialize)]
 #[display("{_0:?}")]
 pub struct Reply(pub(super) Option<Outcome>);
 
-/// The newest numbers that a server has.
+/// A server's current term and last log index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Newest {
-    /// Term that it is in.
+    /// The current term.
     pub(super) term: u64,
-    /// Position of the last entry of its log.
+    /// The index of the last log entry.
     pub(super) index: u64,
 }

@@ -1,7 +1,8 @@
-//! One connection: its first octet, and what serves the rest of it.
+//! Reads the protocol byte of a connection and dispatches to its handler.
 //!
-//! **Invariant**: what a connection is for is known in bounded time, or it is closed and counted.
-//! **Invariant**: each stream has a task, which ends with the stream and with its mux.
+//! **Invariant**: a connection identifies its protocol within the handshake timeout, or it is
+//! closed and counted.
+//! **Invariant**: each stream has its own task, which ends when the stream or its mux closes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -27,32 +28,32 @@ use super::{ConnectionHandler, Octets, octet, snapshot, yamux};
 pub(super) struct Server {
     pub(super) calls: Calls,
     pub(super) raft: Option<Arc<dyn ConnectionHandler>>,
-    /// Told where the mux of an agent, or the connection of a server, has ended.
+    /// Receives the peer's address whenever an agent's mux or a server's connection closes.
     pub(super) ended: broadcast::Sender<IpAddr>,
     pub(super) counts: Counts,
     pub(super) tls: Option<Tls>,
     pub(super) tls_only: bool,
     pub(super) handshake_timeout: Duration,
     pub(super) mux: yamux::Settings,
-    /// Memory for requests, over all connections.
+    /// Memory quota for requests, across all connections.
     pub(super) requests: Shares,
-    /// Memory for answers.
+    /// Memory quota for responses.
     pub(super) answers: Shares,
-    /// Streams that may be open over all muxes.
+    /// Quota of open streams, across all muxes.
     pub(super) streams: Shares,
     pub(super) tasks: Tasks,
-    /// Whether subscriptions have been spoken of: once is enough.
+    /// Whether the warning about subscriptions has been logged. It is logged only once.
     pub(super) told: AtomicBool,
 }
 
 impl Server {
-    /// Serves a connection to its end.
+    /// Serves a connection until it closes.
     pub(super) async fn serve(
         self: &Arc<Self>,
         mut connection: impl Octets + 'static,
         peer: SocketAddr,
     ) {
-        // One for all that comes before calls: a peer gains no time by speaking TLS.
+        // One deadline covers the whole handshake, so a peer gains no time by using TLS.
         let deadline = clock::now() + self.handshake_timeout;
         let served = match first_octet(&mut connection, deadline).await {
             Ok(octet::TLS) => self.serve_tls(connection, peer, deadline).await,
@@ -66,7 +67,7 @@ impl Server {
         }
     }
 
-    /// TLS, with another first octet inside.
+    /// Completes the TLS handshake, then serves the protocol selected inside the session.
     async fn serve_tls(
         self: &Arc<Self>,
         connection: impl Octets + 'static,
@@ -83,7 +84,7 @@ impl Server {
             Err(_) => return Err(Refusal::Silent),
         };
         let first = first_octet(&mut inner, deadline).await?;
-        // Clients have certificates of the same authorities, but no part in what servers decide.
+        // Client agents have certificates from the same CAs, but must not take part in Raft.
         if first == octet::RAFT
             && let Err(error) = tls.check_server(&inner)
         {
@@ -94,7 +95,7 @@ impl Server {
         self.serve_octet(first, inner, peer, verified).await
     }
 
-    /// Whose calls they are, and what they may hold; `verified` says whether the peer has shown a
+    /// Returns the identity and memory quotas of a caller. `verified` says whether it presented a
     /// certificate.
     pub(super) fn source(&self, peer: SocketAddr, verified: bool) -> Source {
         let peer = peer.ip();
@@ -149,7 +150,7 @@ impl Server {
         Ok(())
     }
 
-    /// A mux; its streams end with it.
+    /// Serves a mux. Its streams close with it.
     async fn serve_mux<C: Octets>(
         self: &Arc<Self>,
         connection: C,
@@ -164,20 +165,21 @@ impl Server {
         self.counts.muxes.with([end.into()]).inc();
     }
 
-    /// A stream, in a task of its own: what becomes of it, even a panic, is its own matter.
+    /// Serves a stream in its own task, so that even a panic affects no other stream.
     fn serve_stream(self: &Arc<Self>, stream: yamux::Stream, source: &Arc<Source>, places: &Share) {
-        // One stream too many is reset by being dropped.
+        // Dropping a stream that is over the limit resets it.
         let Some(place) = places.try_hold(1) else {
             self.counts.streams_refused.inc();
             return;
         };
         let held = (GaugeGuard::new(&self.counts.streams), place);
         let (server, source) = (Arc::clone(self), Arc::clone(source));
-        // Boxed, since what is spawned is kept twice: most of the memory of a stream that waits.
+        // Boxed because a spawned future is stored twice, which would be most of an idle stream's
+        // memory.
         self.tasks.spawn(Box::pin(async move {
-            // The task owns both until it ends.
+            // Move both guards into the task.
             let _held = &held;
-            // Also when the mux ends.
+            // Also resolves when the mux closes.
             let broken = stream.broken();
             tokio::select! {
                 () = server.calls.serve(stream, &source, Carrier::Stream) => {}
@@ -201,7 +203,7 @@ impl Server {
     }
 }
 
-/// Reads the first octet, which selects the protocol.
+/// Reads the first byte, which selects the protocol.
 async fn first_octet(connection: &mut impl Octets, deadline: Instant) -> Result<u8, Refusal> {
     let first = timeout_at(deadline, connection.read_u8()).await;
     first

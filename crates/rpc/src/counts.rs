@@ -1,38 +1,38 @@
-//! Figures of the connections on 8300.
+//! Metrics for the server port (8300).
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 
 use herald_base::metrics::figures;
 
-/// Why a connection was closed without having been served.
+/// Why a connection was closed without being served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Refusal {
-    /// There are as many connections as there may be.
+    /// The limit on all connections was reached.
     Connections,
-    /// There are as many of this address.
+    /// The limit on connections from this address was reached.
     ClientConnections,
-    /// The first octet, or TLS, did not come in time.
+    /// The protocol byte or the TLS handshake timed out.
     Silent,
-    /// The peer went away before the first octet.
+    /// The peer disconnected before sending the protocol byte.
     Gone,
     /// TLS failed, or none is configured.
     Tls,
-    /// Only TLS is allowed.
+    /// The connection is plaintext, but TLS is required.
     Plain,
-    /// Consul servers among themselves.
+    /// Consul's own Raft protocol.
     ForeignRaft,
-    /// Subscriptions of newer agents.
+    /// A streaming subscription from a newer agent.
     Subscribe,
-    /// No handler serves this first octet.
+    /// No handler serves this protocol byte.
     Octet,
-    /// The certificate is no server's, and only servers may ask for this.
+    /// The protocol is for servers only, and the certificate is not a server's.
     Role,
 }
 
 figures! {
-    /// Counts the connections and calls that this server takes.
+    /// Metrics for inbound connections and calls.
     pub(super) struct Counts {
         pub(super) open: Gauge = "rpc_connections", "Open connections";
         pub(super) streams: Gauge = "rpc_streams", "Open streams of sessions";

@@ -1,4 +1,4 @@
-//! Opens a connection to a server: its first octets, and TLS where it is asked for.
+//! Opens a connection to a server: connects, starts TLS if configured, and sends the protocol byte.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,30 +13,29 @@ use herald_base::tls::Tls;
 
 use super::{Octets, octet};
 
-/// Silence after which the system asks whether a peer is still there, and how often.
+/// TCP keepalive: the idle time before the first probe, and the interval between probes.
 const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(30));
 
-/// Has `socket` send without delay, and notice a peer that is gone.
+/// Enables `TCP_NODELAY` and keepalive on `socket`.
 pub(super) fn tune(socket: &Socket) {
     optional("TCP_NODELAY", socket.set_tcp_nodelay(true));
     optional("TCP keepalive", socket.set_tcp_keepalive(&KEEP_ALIVE));
 }
 
-/// Opens a connection whose first octet, inside TLS where there is any, is `first`.
+/// Connects to `server` and sends the protocol byte `first`, inside TLS if `tls` is set.
 ///
 /// # Errors
-/// No connection came about, or TLS on it failed. The text is the one that clients of the reference
-/// know.
+/// Connecting or the TLS handshake failed. The message matches Consul's, which clients know.
 pub async fn dial(server: SocketAddr, first: u8, tls: Option<&Tls>) -> io::Result<Box<dyn Octets>> {
     dial_from(None, server, first, tls).await
 }
 
-/// Opens a connection like [`dial`], from the address `source` if there is one.
+/// Like [`dial`], but binds to the local address `source` if one is given.
 ///
 /// # Errors
-/// As [`dial`]; also where this machine has no such address.
+/// As [`dial`], and also if `source` is not an address of this machine.
 pub(super) async fn dial_from(
     source: Option<IpAddr>,
     server: SocketAddr,
@@ -58,7 +57,7 @@ pub(super) async fn dial_from(
     Ok(connection)
 }
 
-/// Connects from `source`, where that is of the same family as the server's address.
+/// Connects to `server`, binding to `source` if both have the same address family.
 async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpStream> {
     let Some(source) = source.filter(|source| source.is_ipv4() == server.is_ipv4()) else {
         return TcpStream::connect(server).await;
@@ -71,13 +70,13 @@ async fn connect(source: Option<IpAddr>, server: SocketAddr) -> io::Result<TcpSt
         .await
 }
 
-/// The error of a connection that takes too long.
+/// Returns the error for a connection attempt that timed out.
 pub(super) fn late(server: SocketAddr) -> io::Error {
     let text = format!("dial tcp {server}: i/o timeout");
     io::Error::new(io::ErrorKind::TimedOut, text)
 }
 
-/// The words of the reference, without the number that the system adds.
+/// Rewords a connect error as Consul does, without the OS error number.
 fn refused(server: SocketAddr, error: &io::Error) -> io::Error {
     let text = match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),

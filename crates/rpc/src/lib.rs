@@ -1,12 +1,13 @@
-//! Connections on port 8300: what their first octet asks for, muxes of many streams, and calls on
-//! them, as server and as client.
+//! The server port (8300): protocol selection by first byte, yamux multiplexing, and RPC framing,
+//! for both server and client.
 //!
-//! Owns the octets and the bounds; what a call means is the [`Service`]'s, which `agent` registers.
+//! This module owns the wire format and the resource limits. The meaning of a call is up to the
+//! [`Service`] that `agent` registers.
 //!
-//! **Invariant**: what one stream does, or does not do, neither blocks nor ends another one.
-//! **Invariant**: connections, streams, requests and waits are bounded, and nothing is allocated for
-//! what a peer only announces.
-//! **Invariant**: calls of one stream are answered in their order, one at a time.
+//! **Invariant**: no stream can block or close another stream.
+//! **Invariant**: connections, streams, requests and waits are bounded, and no memory is allocated
+//! for a length that a peer has only announced.
+//! **Invariant**: the calls on a stream are answered in order, one at a time.
 
 mod codec;
 mod connection;
@@ -32,71 +33,72 @@ pub use self::listener::{Config, Handlers, Listener, StartError};
 pub use self::pool::{CallError, Pool, PoolConfig};
 pub use self::rotation::{Blame, Caller, CallerError, Rotation};
 
-/// First octets of a connection, which select its protocol.
+/// The first byte of a connection, which selects its protocol.
 pub mod octet {
-    /// Calls, one after the other.
+    /// Sequential RPCs, without multiplexing.
     pub const CALLS: u8 = 0x00;
-    /// Consul servers among themselves; never served.
+    /// Consul's own Raft protocol. Never served.
     pub const FOREIGN_RAFT: u8 = 0x01;
-    /// TLS, with another first octet inside.
+    /// TLS. Another protocol byte follows inside the session.
     pub const TLS: u8 = 0x03;
-    /// A mux of streams, each with calls.
+    /// A yamux session whose streams each carry RPCs.
     pub const MUX: u8 = 0x04;
-    /// One snapshot.
+    /// A single snapshot request.
     pub const SNAPSHOT: u8 = 0x05;
-    /// HTTP/2 for subscriptions of newer agents; not served.
+    /// HTTP/2, for the streaming subscriptions of newer agents. Not served.
     pub const SUBSCRIBE: u8 = 0x08;
-    /// herald servers among themselves.
+    /// Raft between herald servers.
     pub const RAFT: u8 = 0x48;
 }
 
-/// One call, as it came.
+/// An incoming RPC.
 #[derive(Clone, Copy, Debug)]
 pub struct Call<'a> {
     /// `Service.Method`.
     pub method: &'a str,
-    /// The request: one value.
+    /// The request, as one msgpack value.
     pub body: &'a [u8],
     /// The caller's address.
     pub peer: IpAddr,
-    /// Whether the caller has shown a certificate of the configured authorities.
+    /// Whether the caller presented a certificate signed by a configured CA.
     pub verified: bool,
 }
 
-/// Why a call has no result; the text goes to the caller as it is.
+/// The error of a failed RPC. Its message is sent to the caller verbatim.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// The method says so. The stream goes on.
+    /// The method returned an error. The stream stays open.
     #[error("{0}")]
     Answer(String),
-    /// There is no such method, or the request is none. The stream ends after this answer, as
-    /// clients expect.
+    /// The method is unknown or the request is malformed. The stream is closed after the response,
+    /// as clients expect.
     #[error("{0}")]
     Call(String),
 }
 
-/// The result of a call: one value.
+/// The result of an RPC: one msgpack value, or an error.
 pub type CallResult = Result<Vec<u8>, Fault>;
 
-/// A future that a trait object gives.
+/// A boxed future, as returned by trait objects.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Answers calls.
+/// Handles RPCs.
 pub trait Service: Send + Sync + 'static {
-    /// Answers one call. The future is dropped when its stream or connection ends.
+    /// Handles one call. The future is dropped if its stream or connection closes.
     fn call<'a>(&'a self, call: Call<'a>) -> BoxFuture<'a, CallResult>;
 
-    /// Answers the request of a snapshot connection: one value, after which the connection ends.
+    /// Handles the request on a snapshot connection. Returns one msgpack value, after which the
+    /// connection is closed.
     fn snapshot<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Vec<u8>>;
 }
 
-/// A connection whose first octet has been taken off, in the clear or inside TLS.
+/// A plaintext or TLS connection whose protocol byte has been consumed.
 pub trait Octets: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Octets for T {}
 
-/// Serves connections with another first octet than the agent RPC's.
+/// Serves connections whose protocol is not the agent RPC.
 pub trait ConnectionHandler: Send + Sync + 'static {
-    /// Serves one connection to its end.
+    /// Serves one connection until it closes.
     fn serve(&self, connection: Box<dyn Octets>, peer: SocketAddr) -> BoxFuture<'_, ()>;
 }

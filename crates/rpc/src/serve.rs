@@ -1,9 +1,8 @@
-//! Serves the calls of one stream, one after the other.
+//! Serves the calls on one stream, sequentially.
 //!
-//! **Invariant**: answers leave in the order of their requests, each with the number and the method of
-//! its own.
-//! **Invariant**: octets of requests and answers that are held are bounded over all streams, and over
-//! those of one address.
+//! **Invariant**: responses are sent in request order, each with its request's sequence number and
+//! method.
+//! **Invariant**: memory for requests and responses is bounded, both in total and per peer address.
 
 use std::io;
 use std::net::IpAddr;
@@ -20,59 +19,60 @@ use super::codec::{
 use super::counts::Counts;
 use super::{Call, CallResult, Fault, Octets, Service};
 
-/// Longest time that a request, once begun, may take to arrive.
+/// Maximum time from the first byte of a request to its last.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest time that an answer may take to leave.
+/// Maximum time to write a response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest time that a call goes on whose caller has closed its half of a connection: it may still
-/// read, or be gone.
+/// How long a call may keep running after the caller has half-closed the connection. The caller may
+/// still be reading, or may be gone.
 const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longest wait for a peer to close a connection that we have closed.
+/// Maximum wait for the peer to close a connection that we have shut down.
 const LINGER: Duration = Duration::from_secs(1);
-/// Answers up to this length are not counted: as many streams as there may be can have one.
+/// Responses up to this size do not count against the quota, since every stream can afford one.
 const ANSWER_FREE_OCTETS: usize = 4_096;
-/// Unit in which longer ones are counted.
+/// The unit in which larger responses are counted, in bytes.
 const ANSWER_UNIT: usize = 1_024;
-/// Octets of answers that are held, over all streams.
+/// Maximum bytes of pending responses, across all streams.
 const ANSWERS_OCTETS_MAX: usize = 256 << 20;
-/// Of which one address may have so many; a single longer answer takes all of them.
+/// Maximum bytes of pending responses per peer address. A single larger response takes the whole
+/// quota.
 const ANSWERS_OF_SOURCE_OCTETS_MAX: usize = 64 << 20;
-/// Answers up to this length leave with their header as one write.
+/// Responses up to this size are sent in one write with their header.
 const JOINED_OCTETS_MAX: usize = 65_536;
-/// The value that stands where there is none.
+/// An empty msgpack map, sent as the body of an error response.
 const EMPTY: &[u8] = &[0x80];
 
-/// Serves streams of calls; clones share their bounds.
+/// Serves streams of calls. Clones share their limits.
 #[derive(Clone)]
 pub(super) struct Calls {
     pub(super) service: Arc<dyn Service>,
     pub(super) counts: Counts,
-    /// Longest request, in octets.
+    /// Maximum size of a request, in bytes.
     pub(super) request_octets_max: usize,
 }
 
-/// Whose calls they are, and what they may hold.
+/// A caller's identity and memory quotas.
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     pub(super) peer: IpAddr,
-    /// Whether the peer has shown a certificate of the configured authorities.
+    /// Whether the peer presented a certificate signed by a configured CA.
     pub(super) verified: bool,
-    /// Memory for requests that are being read.
+    /// Quota for requests being read.
     pub(super) requests: Budget,
-    /// Memory for answers that are leaving.
+    /// Quota for responses being written.
     pub(super) answers: Share,
 }
 
-/// The transport of calls.
+/// What the calls arrive on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Carrier {
-    /// A whole connection: that its peer is gone shows in reading only.
+    /// A whole connection. A disconnect can only be detected by reading.
     Connection,
-    /// A stream of a mux; its task watches for a reset.
+    /// A stream of a mux. Its task watches for a reset.
     Stream,
 }
 
-/// Room for the answers of all streams.
+/// Creates the response memory quota that all streams share.
 pub(super) fn answers() -> Shares {
     Shares::new(
         ANSWERS_OCTETS_MAX / ANSWER_UNIT,
@@ -80,16 +80,16 @@ pub(super) fn answers() -> Shares {
     )
 }
 
-/// Why a stream ended before its peer ended it.
+/// Why the server closed a stream before the peer did.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StreamEnd {
-    /// What came cannot be read. The peer was told.
+    /// The input could not be decoded. The peer was notified.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// A request came too slowly, or an answer was not taken.
+    /// Reading a request or writing a response timed out.
     #[error("too slow")]
     Slow(#[from] tokio::time::error::Elapsed),
-    /// A call was none. The peer was told.
+    /// The call was invalid. The peer was notified.
     #[error("no such call")]
     Call,
 }
@@ -101,7 +101,7 @@ impl From<io::Error> for StreamEnd {
 }
 
 impl Calls {
-    /// Serves `stream` until its peer has finished, or it is of no use any more.
+    /// Serves `stream` until the peer closes it or it fails.
     pub(super) async fn serve(&self, stream: impl Octets, source: &Source, carrier: Carrier) {
         let mut incoming = ValueReader::new(stream, source.requests.clone());
         let ended = self.answer_all(&mut incoming, source, carrier).await;
@@ -122,6 +122,7 @@ impl Calls {
         source: &Source,
         carrier: Carrier,
     ) -> Result<(), StreamEnd> {
+        // An idle stream has no timeout; the request timeout starts at the first byte.
         while incoming.begin().await? {
             let request = self.receive(incoming);
             let (header, body) = tokio::time::timeout(REQUEST_TIMEOUT, request).await??;
@@ -145,7 +146,8 @@ impl Calls {
         Ok(())
     }
 
-    /// One request. Only a caller whose header can be read is told what is wrong with the rest.
+    /// Reads one request. An invalid body is returned as an inner error, so that it can be reported
+    /// under the request's header.
     async fn receive(
         &self,
         incoming: &mut ValueReader<impl Octets>,
@@ -189,6 +191,7 @@ impl Calls {
             Ok(body) if body.len() > ANSWER_FREE_OCTETS => body.len().div_ceil(ANSWER_UNIT),
             _ => 0,
         };
+        // Cap the charge, or a response larger than the quota could never be sent.
         let units = units.min(ANSWERS_OF_SOURCE_OCTETS_MAX / ANSWER_UNIT);
         let Some(held) = room.try_hold(units) else {
             self.counts.answers_refused.inc();
@@ -196,13 +199,13 @@ impl Calls {
             return write(stream, header, Err(Fault::Answer(text.to_owned()))).await;
         };
         write(stream, header, answered).await?;
-        // What is still to leave is the stream's to bound.
+        // The stream bounds whatever it still has buffered.
         drop(held);
         stream.flush().await
     }
 }
 
-/// The answer to a call on a connection, unless the connection breaks first.
+/// Awaits `call`, unless the connection fails first.
 async fn watched(
     incoming: &mut ValueReader<impl Octets>,
     call: impl Future<Output = CallResult>,
@@ -215,16 +218,16 @@ async fn watched(
     Ok(tokio::time::timeout(HALF_CLOSED_TIMEOUT, call).await?)
 }
 
-/// Reads what the peer still sends: closing a connection with octets unread would take the last
-/// answer from it.
+/// Discards what the peer still sends. Closing a connection with unread data resets it, and the
+/// peer could lose the last response.
 pub(super) async fn linger(stream: &mut impl Octets) {
     let mut octets = [0; 512];
     let drain = async { while stream.read(&mut octets).await.is_ok_and(|count| count > 0) {} };
-    // Nothing is lost if it goes on sending.
+    // A timeout is harmless: the data is discarded anyway.
     let _ = tokio::time::timeout(LINGER, drain).await;
 }
 
-/// Counts a call that is given up.
+/// Counts a call as abandoned if it is dropped before it completes.
 struct AbandonGuard<'a>(Option<&'a Counts>);
 
 impl Drop for AbandonGuard<'_> {
@@ -235,7 +238,7 @@ impl Drop for AbandonGuard<'_> {
     }
 }
 
-/// Writes an answer: as one, unless it is so long that it would leave in parts anyway.
+/// Writes a response, in a single write unless it is large enough to be split anyway.
 async fn write(
     stream: &mut impl Octets,
     header: RequestHeader,

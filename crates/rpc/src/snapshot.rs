@@ -1,6 +1,6 @@
-//! A connection for one snapshot: a request, and what answers it.
+//! Serves a snapshot connection: one request and one response.
 //!
-//! The service interprets the request; octets behind the request are thrown away.
+//! The service interprets the request. Any bytes after it are discarded.
 
 use std::time::Duration;
 
@@ -10,10 +10,10 @@ use super::codec::{Budget, FrameError, ValueReader};
 use super::serve::linger;
 use super::{Octets, Service};
 
-/// Longest request, in octets: a datacenter and a token.
+/// Maximum size of a request, which holds a datacenter and a token.
 const REQUEST_OCTETS_MAX: usize = 4_096;
 
-/// Reads the request and sends its answer, both within `timeout`.
+/// Reads the request and sends the response, each within `timeout`.
 pub(super) async fn serve(
     connection: impl Octets,
     service: &dyn Service,
@@ -33,7 +33,7 @@ pub(super) async fn serve(
         stream.shutdown().await
     });
     sent.await.map_err(slow)??;
-    // With a request to restore comes what is to be restored.
+    // A restore request is followed by the snapshot data.
     linger(stream).await;
     Ok(())
 }

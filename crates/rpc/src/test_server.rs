@@ -1,5 +1,5 @@
-//! A server for tests of those who call: muxes on a real socket, one method for each way in which
-//! a call may end, and a record of what it has seen.
+//! A server for testing RPC clients. It serves muxes on a real socket, has one method for each way
+//! a call can end, and records what it observes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,34 +17,34 @@ use super::codec::{Budget, RequestHeader, ResponseHeader, ValueReader};
 use super::octet;
 use super::yamux::{self, Settings, Stream};
 
-/// Longest wait for what must come at once.
+/// Timeout for things that should happen immediately.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// An empty request.
 pub(super) const NOTHING: &[u8] = &[0x80];
 
-/// A deadline that no test reaches unless time is paused.
+/// Returns a deadline that no test reaches unless time is paused.
 pub(super) fn later() -> Instant {
     clock::now() + Duration::from_secs(60)
 }
 
-/// What a server has seen until now.
+/// What the server has observed so far.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Seen {
     pub(super) connections: usize,
-    /// Connections that have ended.
+    /// Connections that have closed.
     pub(super) closed: usize,
     pub(super) streams: usize,
-    /// Streams that clients finished.
+    /// Streams that the client closed cleanly.
     pub(super) finished: usize,
-    /// Streams that broke, or ended with their connection.
+    /// Streams that were reset, or lost with their connection.
     pub(super) reset: usize,
-    /// Methods that were called, in their order.
+    /// The methods called, in order.
     pub(super) calls: Vec<String>,
 }
 
 impl Seen {
-    /// How often a method was called.
+    /// Returns how often `method` was called.
     pub(super) fn count(&self, method: &str) -> usize {
         self.calls.iter().filter(|it| *it == method).count()
     }
@@ -55,17 +55,17 @@ pub(super) struct TestServer {
     pub(super) address: SocketAddr,
     seen: watch::Sender<Seen>,
     tasks: Tasks,
-    /// Ends connections, and lets no more in.
+    /// Closes all connections and stops accepting new ones.
     down: CancellationToken,
 }
 
 impl TestServer {
-    /// Answers on a free port.
+    /// Starts a server on a free port.
     pub(super) async fn start() -> Self {
         Self::at("127.0.0.1:0".parse().unwrap()).await
     }
 
-    /// Answers at an address.
+    /// Starts a server on `address`.
     pub(super) async fn at(address: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let server = Self {
@@ -93,14 +93,14 @@ impl TestServer {
         server
     }
 
-    /// Ends all connections, as a server that is killed; gives its address back.
+    /// Drops all connections, like a killed process. Returns the server's address.
     pub(super) async fn kill(self) -> SocketAddr {
         self.down.cancel();
         assert!(self.tasks.stop(PATIENCE).await);
         self.address
     }
 
-    /// Waits until it has seen this.
+    /// Waits until the server's statistics satisfy the predicate.
     pub(super) async fn sees(&self, what: impl FnMut(&Seen) -> bool) -> Seen {
         let mut seen = self.seen.subscribe();
         let waited = tokio::time::timeout(PATIENCE, seen.wait_for(what)).await;
@@ -108,13 +108,13 @@ impl TestServer {
         found.unwrap_or_else(|_| panic!("the server has seen {:?}", self.seen.borrow()))
     }
 
-    /// What it has seen until now.
+    /// Returns what the server has observed so far.
     pub(super) fn seen(&self) -> Seen {
         self.seen.borrow().clone()
     }
 }
 
-/// One connection.
+/// Serves one connection.
 async fn serve(
     mut connection: TcpStream,
     seen: &watch::Sender<Seen>,
@@ -141,7 +141,7 @@ async fn serve(
     drop(cut.run_until_cancelled(mux).await);
 }
 
-/// The calls of one stream; whether the client has finished it.
+/// Serves the calls on one stream. Returns whether the client closed it cleanly.
 async fn answer_all(stream: Stream, seen: &watch::Sender<Seen>, cut: &CancellationToken) -> bool {
     let mut incoming = ValueReader::new(stream, Budget::new(1 << 24));
     loop {
@@ -174,13 +174,13 @@ async fn answer_all(stream: Stream, seen: &watch::Sender<Seen>, cut: &Cancellati
             return false;
         }
         if header.method == "Test.Half" {
-            // The client ends it as well once it has seen that.
+            // The client closes its side once it sees this.
             incoming.stream().shutdown().await.unwrap();
         }
     }
 }
 
-/// The octets that a method answers.
+/// Returns the bytes with which `method` responds.
 fn answer(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
     let good = || response(sequence, method, "", body);
     match method {
@@ -190,7 +190,7 @@ fn answer(method: &str, sequence: u64, body: &[u8]) -> Vec<u8> {
         "Test.Other" => response(sequence + 1, method, "", body),
         "Test.Half" => good()[..10].to_vec(),
         "Test.Huge" => {
-            // A text of 65 MiB.
+            // A 65 MiB string.
             let mut text = vec![0; 5 + (65 << 20)];
             text[..5].copy_from_slice(&[0xdb, 0x04, 0x10, 0, 0]);
             response(sequence, method, "", &text)

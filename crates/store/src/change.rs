@@ -1,4 +1,4 @@
-//! Names what a command changes, and the ways in which an operation stops.
+//! Types shared by all tables: what a command changed, and how an operation can fail.
 
 use bytes::Bytes;
 
@@ -12,16 +12,17 @@ pub struct Names {
     pub(super) is_prefix: bool,
 }
 
-/// The number of a table, and the length of a prefix in it.
+/// A table number and the length of a prefix in that table.
 pub(super) type PrefixShape = (u16, usize);
 
 impl Names {
-    /// Gives the table and the length of a prefix; `None` for one name.
+    /// Returns the table number and prefix length, or `None` for a single name.
     pub(super) fn shape(&self) -> Option<PrefixShape> {
         self.is_prefix.then_some((self.table, self.text.len()))
     }
 
-    /// Lists this name and its prefixes of the given shapes, so that waking takes a few lookups.
+    /// Returns this name and its prefixes of the given shapes, so that waking watchers takes only a
+    /// few lookups.
     pub(super) fn enclosing(&self, shapes: &[PrefixShape]) -> impl Iterator<Item = Self> {
         let fits = |(table, length): &&_| *table == self.table && *length <= self.text.len();
         let prefixes = shapes.iter().filter(fits).map(|&(table, length)| Self {
@@ -33,31 +34,31 @@ impl Names {
     }
 }
 
-/// The command that is being applied.
+/// The context of the command being applied.
 #[derive(Debug)]
 pub(super) struct At<'a> {
     pub(super) index: Index,
-    /// The names whose watchers are to wake.
+    /// The names whose watchers must be woken.
     pub(super) changed: &'a mut Vec<Names>,
 }
 
-/// An invariant of the state that did not hold.
+/// A description of a state invariant that did not hold.
 #[derive(Clone, Copy, Debug)]
 pub struct Broken(pub &'static str);
 
-/// The reason why an operation did not happen.
+/// Why an operation was not applied.
 pub enum Stop<R> {
     Refused(R),
     Broken(Broken),
 }
 
 impl<R> Stop<R> {
-    /// Stops with the refusal of one table.
+    /// Wraps the error of one table.
     pub(super) fn refused(refusal: impl Into<R>) -> Self {
         Self::Refused(refusal.into())
     }
 
-    /// Turns the refusal of one table into that of any.
+    /// Converts a table's own error into a more general error type.
     pub(super) fn widen<Any: From<R>>(self) -> Stop<Any> {
         match self {
             Self::Refused(refusal) => Stop::Refused(refusal.into()),

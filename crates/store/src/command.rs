@@ -1,6 +1,6 @@
-//! Commands, the only way in which the state changes, and their outcomes.
+//! Commands, which are the only way to change the state, and their outcomes.
 //!
-//! Time stamps and random ids travel inside the command, so that all servers reach the same state.
+//! Timestamps and random IDs are part of the command, so that all servers reach the same state.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,12 +8,12 @@ use herald_types::Index;
 
 use super::{Operation, Refusal, Reply};
 
-/// Operations applied atomically: all of them, or none if one is refused.
+/// A list of operations, applied atomically: if one is rejected, none takes effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command {
-    /// A random id from the proposer, which names the command in logs and answers.
+    /// A random ID, chosen by the proposer, that identifies the command in logs and responses.
     pub request: u128,
-    /// What to do, in this order.
+    /// The operations, in the order in which they are applied.
     pub operations: Vec<Operation>,
 }
 
@@ -26,7 +26,7 @@ pub struct UnknownKind {
 }
 
 impl Command {
-    /// Makes a command of operations on any tables.
+    /// Creates a command from operations on any tables.
     pub fn new(request: u128, operations: impl IntoIterator<Item: Into<Operation>>) -> Self {
         Self {
             request,
@@ -34,7 +34,7 @@ impl Command {
         }
     }
 
-    /// Gives the newest kind among the operations.
+    /// Returns the highest kind among the operations.
     pub fn kind(&self) -> u16 {
         self.operations
             .iter()
@@ -43,10 +43,11 @@ impl Command {
             .unwrap_or(0)
     }
 
-    /// Fits the command to servers that know the kinds up to `newest`: a server stops at any other.
+    /// Adapts the command to servers that only know kinds up to `newest`. A server halts on an
+    /// unknown kind.
     ///
     /// # Errors
-    /// A newer operation is not optional.
+    /// Fails if an operation of a newer kind is not optional.
     pub fn fit(mut self, newest: u16) -> Result<Self, UnknownKind> {
         self.operations
             .retain_mut(|operation| operation.reduce_to(newest));
@@ -57,23 +58,23 @@ impl Command {
     }
 }
 
-/// The result of a command; equal on every server.
+/// The result of a command, identical on every server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// The state changed, or was already as asked; no index of a read moves then.
+    /// The command was applied. If the state was already as requested, no query index advances.
     Applied {
-        /// Position of the command in the log.
+        /// The command's log index.
         #[serde(with = "IndexNumber")]
         index: Index,
-        /// The results of the operations that have one, in their order.
+        /// The replies of those operations that return one, in order.
         replies: Vec<Reply>,
     },
-    /// One operation was refused; nothing changed.
+    /// An operation was rejected; nothing changed.
     Refused(Refusal),
 }
 
 impl Outcome {
-    /// Makes the outcome of a command whose operations have no results.
+    /// Creates the outcome of a command whose operations return no replies.
     pub fn applied(index: Index) -> Self {
         Self::Applied {
             index,

@@ -1,11 +1,11 @@
-//! The figures of the tables, read from the newest state when they are asked for.
+//! Metrics of the tables, read from the latest state on each scrape.
 
 use herald_base::metrics::Metrics;
 use herald_types::Status;
 
 use crate::{Reader, query};
 
-/// Shows how much the tables hold.
+/// Registers gauges for the sizes of the tables.
 #[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
 pub fn show(reader: &Reader, metrics: &Metrics) {
     let show = |name, help, read: fn(&Reader) -> f64| {

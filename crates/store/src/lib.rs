@@ -1,10 +1,12 @@
-//! The replicated state: the list of its tables.
+//! The replicated state machine and the list of its tables.
 //!
-//! A table has a folder, and some lines in this file. Its type has `apply` for its own operations, and
-//! `react` if it follows another table. The arguments of `apply` say which tables it reads; it refuses
-//! before it changes anything. But for `figures`, the other files here name no table.
+//! Each table has its own module and a few lines in this file. A table implements `apply` for its
+//! own operations, and `react` if it depends on another table. The arguments of `apply` show which
+//! tables it reads, and it validates before it mutates. Apart from the metrics, the other shared
+//! modules refer to no specific table.
 //!
-//! **Invariant**: applying reads no clock, random source or file, so all servers reach the same state.
+//! **Invariant**: applying a command reads no clock, random source or file, so all servers reach
+//! the same state.
 
 pub mod catalog;
 mod change;
@@ -30,7 +32,7 @@ use std::sync::Arc;
 use derive_more::From;
 use serde::{Deserialize, Serialize};
 
-// The catalog brings the projection of a state for DNS, and the first sections of a snapshot.
+// The catalog provides the DNS projection of the state and the first sections of a snapshot.
 use self::catalog::NodeEvent;
 use self::catalog::index::DnsIndex as Projection;
 use self::catalog::snapshot::{self as first_sections, NodeAnnex};
@@ -48,18 +50,18 @@ pub use self::table::{Row, Table, Value};
 pub use self::watch::Watcher;
 pub use self::writer::{Corrupt, Recovery, Writer};
 
-/// Newest kind of operation that this release can apply. Servers tell it to each other by gossip.
+/// The highest operation kind that this release can apply. Servers advertise it through gossip.
 ///
-/// Kinds count up, and no number is used twice. New tables and new operations take numbers from 16 on.
+/// Kinds increase and are never reused. New tables and operations are numbered from 16 up.
 pub const KIND_NEWEST: u16 = zone::KIND;
 
-/// All tables at one index. A clone shares the rows.
+/// All tables at one log index. Clones share their rows.
 #[derive(Clone, Debug, Default)]
 pub struct State {
     applied: Index,
     /// Nodes, service instances and checks.
     pub catalog: Arc<catalog::Catalog>,
-    /// The places of nodes in the network.
+    /// Network coordinates of nodes.
     pub coordinates: coordinate::Coordinates,
     /// Keys with their values and locks.
     pub keys: kv::Keys,
@@ -67,15 +69,15 @@ pub struct State {
     pub sessions: session::Sessions,
     /// Prepared queries.
     pub queries: query::Queries,
-    /// The newest changes of the catalog and of the leadership.
+    /// Recent changes of the catalog and of the leadership.
     pub history: history::History,
-    /// The datacenters that the names of services fail over to.
+    /// The failover datacenters of each service name.
     pub failovers: failover::Failovers,
-    /// The zone that other name servers transfer.
+    /// The zone that secondary name servers transfer.
     pub zone: zone::Zone,
 }
 
-/// One change of one table.
+/// A change to one table.
 #[derive(Clone, Debug, PartialEq, Eq, From)]
 pub enum Operation {
     /// Changes the catalog.
@@ -86,27 +88,27 @@ pub enum Operation {
     /// Changes a key, or a tree of keys.
     #[from]
     Key(kv::Operation),
-    /// Ends lock-delays, each named by its key and the index that began it.
+    /// Expires lock-delays, each identified by its key and the index at which it started.
     EndLockDelays(Vec<(Arc<str>, Index)>),
-    /// Creates or ends a session.
+    /// Creates or invalidates a session.
     #[from]
     Session(session::Operation),
-    /// Reads and changes keys and the catalog, all or nothing.
+    /// Reads and writes keys and the catalog atomically.
     Transaction(Vec<txn::Step>),
     /// Changes a prepared query.
     #[from]
     Query(query::Operation),
-    /// Gives the rest of its command a time, which the history needs.
+    /// Sets the timestamp that the history records for the rest of the command.
     Time(Timestamp),
-    /// Notes that this server leads in this term.
+    /// Records that the given server is the leader in the given term.
     Lead(NodeName, u64),
-    /// Sets the datacenters that a service's name fails over to.
+    /// Sets the failover datacenters of a service name.
     Failover(Box<failover::Operation>),
-    /// Begins the zone anew, with at least this serial.
+    /// Resets the zone, with at least the given serial.
     Zone(zone::Version),
 }
 
-/// The result of an operation that has one. Servers send it to each other: only append variants.
+/// The value that an operation returns, if any. Sent between servers, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Whether the condition of a check-and-set held.
@@ -115,26 +117,26 @@ pub enum Reply {
     Transaction(txn::Results),
 }
 
-/// The reason why a table refuses an operation. Only append variants, as with [`Reply`].
+/// Why a table rejected an operation. Only append variants, as with [`Reply`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error(transparent)]
 pub enum Refusal {
-    /// The catalog refuses.
+    /// The catalog rejected the operation.
     Catalog(#[from] catalog::Refusal),
     /// A condition on a key does not hold.
     Key(#[from] kv::Refusal),
     /// A session cannot be created.
     Session(#[from] session::Refusal),
-    /// Steps of a transaction fail.
+    /// One or more steps of a transaction failed.
     Transaction(#[from] txn::Refusal),
     /// A prepared query cannot be changed.
     Query(#[from] query::Refusal),
 }
 
-/// The part of the state that a long poll can see.
+/// The part of the state that a blocking query watches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, From)]
 pub enum Scope {
-    /// Entries of the catalog, which keeps its own indexes.
+    /// Catalog entries. The catalog tracks its own indexes.
     Catalog(catalog::WatchKey),
     /// Rows of any [`Table`].
     Names(Names),
@@ -150,7 +152,7 @@ impl Scope {
 }
 
 impl Operation {
-    /// Gives the number by which a server knows whether it can apply the operation.
+    /// Returns the operation's kind, which tells a server whether it can apply the operation.
     pub fn kind(&self) -> u16 {
         match self {
             Self::Catalog(operation) => operation.kind(),
@@ -167,7 +169,7 @@ impl Operation {
         }
     }
 
-    /// Whether a command of this kind can leave entries in the history.
+    /// Returns whether an operation of this kind can add entries to the history.
     fn is_recorded(kind: u16) -> bool {
         catalog::Operation::KINDS.contains(&kind)
             || matches!(kind, txn::KIND | history::KIND_LEAD | failover::KIND)
@@ -210,7 +212,7 @@ impl Operation {
         }
     }
 
-    /// Leaves out optional parts that are newer than the kind `newest`; returns whether any part is left.
+    /// Strips optional parts of a kind above `max_kind`. Returns whether anything is left to apply.
     fn reduce_to(&mut self, newest: u16) -> bool {
         match self {
             Self::Catalog(operation) => {
@@ -222,7 +224,7 @@ impl Operation {
         }
     }
 
-    /// Counts the changes that happen one after the other, and may each be refused.
+    /// Returns the number of sequential changes, each of which may be rejected.
     fn steps(&self) -> usize {
         match self {
             Self::Transaction(steps) => steps.len(),
@@ -230,7 +232,7 @@ impl Operation {
         }
     }
 
-    /// Whether the operation never changes the state.
+    /// Returns whether the operation never changes the state.
     fn is_inert(&self) -> bool {
         matches!(
             self,
@@ -240,12 +242,12 @@ impl Operation {
 }
 
 impl State {
-    /// Gives the position in the log up to which everything is applied.
+    /// Returns the last applied log index.
     pub fn applied(&self) -> Index {
         self.applied
     }
 
-    /// Gives the last index that changed `scope`; at least 1.
+    /// Returns the last index that changed `scope`; at least 1.
     pub fn index_of(&self, scope: &Scope) -> Index {
         match scope {
             Scope::Catalog(key) => self.catalog.index_of(key),
@@ -256,8 +258,9 @@ impl State {
         }
     }
 
-    /// Lists each [`Table`].
+    /// Iterates over every [`Table`].
     fn tables(&self) -> impl Iterator<Item = &dyn AnyTable> {
+        // Destructure without `..`, so that the compiler flags a new table that is missing here.
         let Self {
             applied: _,
             catalog: _,
@@ -307,7 +310,7 @@ impl State {
             .chain(queries.tables_mut())
     }
 
-    /// Gives the table whose rows stand with their nodes in a snapshot.
+    /// Returns the table whose rows are stored alongside their nodes in a snapshot.
     fn annex(&self) -> &impl NodeAnnex {
         &self.coordinates
     }
@@ -316,7 +319,8 @@ impl State {
         &mut self.coordinates
     }
 
-    /// Applies one operation, after which the other tables react. Readers see `published` meanwhile.
+    /// Applies one operation and lets the other tables react. `published` is the state that readers
+    /// see meanwhile.
     fn apply(
         &mut self,
         operation: Operation,
@@ -371,17 +375,18 @@ impl State {
         Ok(None)
     }
 
-    /// Runs `command`, after which the zone follows all that it has changed in the catalog.
+    /// Runs `command`, then revises the zone with the catalog changes that it made.
     fn with_revision<T>(
         &mut self,
         changes: &mut Changes,
         command: impl FnOnce(&mut Self, &mut Changes) -> T,
     ) -> T {
-        // Keeping the catalog as it was makes each command copy what it changes.
+        // Holding on to the old catalog forces copy-on-write, so avoid it while there is no zone.
         if self.zone.version().is_none() {
             return command(self, changes);
         }
         let before = Arc::clone(&self.catalog);
+        // Set the batch's marks aside, so that the zone sees only those of this command.
         let earlier = std::mem::take(&mut changes.catalog.marks);
         let outcome = command(self, changes);
         let marks = std::mem::replace(&mut changes.catalog.marks, earlier);
@@ -402,7 +407,7 @@ impl State {
         }
     }
 
-    /// Removes a session, if it is there, and has the tables react that hold something for it.
+    /// Removes a session, if it exists, releases its locks and deletes its prepared queries.
     fn end_session(&mut self, id: SessionId, at: &mut At<'_>) {
         if let Some(session) = self.sessions.remove(id, at) {
             self.keys.free(&session, at);
@@ -410,7 +415,7 @@ impl State {
         }
     }
 
-    /// Brings `projection` from the state `published` to this one.
+    /// Updates `projection` from the state `published` to this one.
     fn project(
         &self,
         published: &Self,
@@ -425,7 +430,8 @@ impl State {
         projection.fill(&self.catalog);
     }
 
-    /// Makes this state, from a snapshot, the successor of `published`; returns what to project.
+    /// Prepares this state, restored from a snapshot, to replace `published`. Returns the changes
+    /// to project.
     fn succeed(&mut self, published: &Self) -> Changes {
         Changes {
             catalog: catalog::succeed(&published.catalog, Arc::make_mut(&mut self.catalog)),
@@ -434,7 +440,7 @@ impl State {
     }
 }
 
-/// The changes of a batch of commands.
+/// The changes made by a batch of commands.
 #[derive(Debug, Default)]
 struct Changes {
     catalog: catalog::Changes,
@@ -442,7 +448,7 @@ struct Changes {
 }
 
 impl Changes {
-    /// Forgets the time of the command before.
+    /// Clears the timestamp of the previous command.
     fn begin_command(&mut self) {
         self.catalog.time = Timestamp::default();
     }

@@ -9,7 +9,7 @@ use herald_types::Index;
 use super::watch::{Watcher, Watches};
 use super::{Projection, Scope, State};
 
-/// The things that the writer publishes.
+/// What the writer publishes to readers.
 #[derive(Debug, Default)]
 pub(super) struct Publication {
     pub(super) projection: Projection,
@@ -24,22 +24,23 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// Gives the newest state. Lock-free.
+    /// Returns the latest state. Lock-free.
     pub fn state(&self) -> Arc<State> {
         self.shared.state.load_full()
     }
 
-    /// Looks at the newest state for a moment. Unlike [`Reader::state`], that writes to no shared count.
+    /// Runs a closure on the latest state. Unlike [`Reader::state`], this touches no shared
+    /// reference count.
     pub fn peek<T>(&self, look: impl FnOnce(&State) -> T) -> T {
         look(&self.shared.state.load())
     }
 
-    /// Gives the position in the log up to which everything is applied and published.
+    /// Returns the last log index that is applied and published.
     pub fn applied(&self) -> Index {
         self.shared.state.load().applied
     }
 
-    /// Registers a wait for changes of `scope`. Load the state after this call, or a change may be missed.
+    /// Registers a watcher for `scope`. Load the state after this call, or a change may be missed.
     pub fn watch(&self, scope: &Scope) -> Watcher {
         self.shared.watches.watch(scope)
     }

@@ -1,8 +1,9 @@
-//! A table with one value for each name. It brings indexes, wake-ups and its section of a snapshot.
+//! A generic table with one value per name. It provides query indexes, watcher wake-ups and a
+//! snapshot section.
 //!
-//! A table remembers its newest removals by name, as tombstones. For all older ones it keeps one index,
-//! which counts for every missing name and every prefix. So no index goes back, and memory stays bounded.
-//! A removal wakes only the long polls of that name and of its prefixes.
+//! Recent removals are recorded by name, as tombstones. Older ones are folded into a single index,
+//! which applies to every missing name and every prefix. Indexes therefore never go backwards, and
+//! memory stays bounded. A removal wakes only the blocking queries on that name and its prefixes.
 
 use std::io;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -18,10 +19,10 @@ use herald_types::Index;
 use super::change::{At, Names};
 use super::stored::{Decoder, Record, Stored, StoredError};
 
-/// Octets of memory that a row takes besides its name and its value's [`Value::heap_octets`].
+/// Bytes of memory that a row uses besides its name and its value's [`Value::heap_octets`].
 const ROW_OCTETS: u64 = 192;
 
-/// Values by name. `NUMBER` names the table in scopes and snapshots, and is never used twice.
+/// Values by name. `NUMBER` identifies the table in scopes and snapshots, and is never reused.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct Table<const NUMBER: u16, V, const TOMBSTONES_MAX: usize = 0> {
     rows: OrdMap<Arc<str>, Arc<Row<V>>>,
@@ -33,7 +34,7 @@ pub struct Table<const NUMBER: u16, V, const TOMBSTONES_MAX: usize = 0> {
     octets: u64,
 }
 
-/// A value of a [`Table`].
+/// A row of a [`Table`].
 #[derive(Clone, Debug, Default)]
 pub struct Row<V> {
     /// The value.
@@ -44,7 +45,7 @@ pub struct Row<V> {
 
 /// A type that a [`Table`] can hold.
 pub trait Value {
-    /// Counts the octets of its texts and lists.
+    /// Returns the bytes that the value's strings and lists occupy on the heap.
     fn heap_octets(&self) -> usize {
         0
     }
@@ -53,13 +54,14 @@ pub trait Value {
 impl Value for () {}
 impl Value for Duration {}
 
-/// Estimates the memory of a row whose name and value have this many octets. All servers agree on it.
+/// Estimates the memory of a row from the size of its name and value. The estimate is the same on
+/// all servers.
 pub(super) fn row_octets(octets: usize) -> u64 {
     ROW_OCTETS + octets as u64
 }
 
 impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, TOMBSTONES_MAX> {
-    /// Names one row, for a long poll.
+    /// Returns the scope of one row, for a blocking query.
     pub fn one(name: &str) -> Names {
         Names {
             table: NUMBER,
@@ -68,7 +70,7 @@ impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, 
         }
     }
 
-    /// Names all rows with a prefix, for a long poll.
+    /// Returns the scope of all rows with a prefix, for a blocking query.
     pub fn below(prefix: &str) -> Names {
         Names {
             is_prefix: true,
@@ -76,17 +78,17 @@ impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, 
         }
     }
 
-    /// Finds a row.
+    /// Returns the row with the given name.
     pub fn get(&self, name: &str) -> Option<&Row<V>> {
         self.rows.get(name).map(AsRef::as_ref)
     }
 
-    /// Lists the rows whose names begin with `prefix`, in order.
+    /// Iterates in order over the rows whose names start with `prefix`.
     pub fn list<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a str, &'a Row<V>)> {
         range(&self.rows, prefix).map(|(name, row)| (name, &**row))
     }
 
-    /// Counts the rows.
+    /// Returns the number of rows.
     pub fn count(&self) -> usize {
         self.rows.len()
     }
@@ -98,7 +100,8 @@ impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, 
 
     /// Adds or replaces a row.
     pub(super) fn put(&mut self, name: &str, value: V, at: &mut At<'_>) {
-        // The row's index is higher than that of its tombstone. A miss of `remove` would copy nodes.
+        // The new row's index supersedes its tombstone. Check first, because `remove` copies tree
+        // nodes even on a miss.
         if self.tombstones.contains_key(name) {
             self.tombstones.remove(name);
         }
@@ -119,7 +122,7 @@ impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, 
         }
     }
 
-    /// Adds a row of a snapshot.
+    /// Inserts a row without recording a change, as when loading a snapshot.
     pub(super) fn restore(&mut self, name: &str, value: V, modify_index: Index) {
         self.octets += row_octets(name.len() + value.heap_octets());
         let row = Row {
@@ -131,7 +134,8 @@ impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, 
         }
     }
 
-    /// Drops many tombstones at once: each time, the index of all missing names and prefixes may rise.
+    /// Drops the older half of the tombstones. Pruning is done in bulk because each pass may raise
+    /// the index of all missing names and prefixes.
     fn forget_older_half(&mut self) {
         let mut indexes: Vec<_> = self.tombstones.values().copied().collect();
         self.removed = *indexes.select_nth_unstable(TOMBSTONES_MAX / 2).1;
@@ -145,7 +149,8 @@ impl<const NUMBER: u16, V: Value, const TOMBSTONES_MAX: usize> Table<NUMBER, V, 
     }
 }
 
-/// Lists the entries with a prefix. Both ends are found first, so a scan need not read the names.
+/// Iterates over the entries with a prefix. Both bounds are found first, so the scan need not
+/// compare names.
 fn range<'a, V>(
     map: &'a OrdMap<Arc<str>, V>,
     prefix: &'a str,
@@ -156,7 +161,7 @@ fn range<'a, V>(
     rows.map(|(name, value)| (&**name, value))
 }
 
-/// Gives the first text that sorts after all texts with `prefix`, if there is one.
+/// Returns the first string that sorts after all strings with `prefix`, if there is one.
 fn successor(prefix: &str) -> Option<String> {
     let mut text = prefix.trim_end_matches(char::MAX).to_owned();
     let last = text.pop()?;
@@ -164,20 +169,21 @@ fn successor(prefix: &str) -> Option<String> {
     Some(text)
 }
 
-/// Takes one entry of a snapshot, as a function that writes its fields.
+/// Receives one snapshot entry, in the form of a function that writes its fields.
 pub(super) type EntrySink<'a> = dyn FnMut(&dyn Fn(&mut Record<'_>)) -> io::Result<()> + 'a;
 
-/// A [`Table`] with any number and value.
+/// A type-erased [`Table`].
 pub(super) trait AnyTable {
     fn number(&self) -> u16;
 
-    /// Gives the last index that changed `names`; 0 if they are those of another table.
+    /// Returns the last index that changed `names`, or 0 if they belong to another table.
     fn index_of(&self, names: &Names) -> Index;
 
-    /// Writes the entries of its section. An unused table has none, so older releases read the snapshot.
+    /// Writes the table's snapshot entries. An unused table writes none, so that older releases can
+    /// read the snapshot.
     fn save(&self, out: &mut EntrySink<'_>) -> io::Result<()>;
 
-    /// Reads the next entry of its section.
+    /// Reads the next entry of the table's snapshot section.
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError>;
 }
 
@@ -224,6 +230,7 @@ impl<const NUMBER: u16, V: Value + Stored, const TOMBSTONES_MAX: usize> AnyTable
 
     fn load(&mut self, entry: &mut Decoder<'_>) -> Result<(), StoredError> {
         entry.record("octets after the last field of a row", |fields| {
+            // The first entry of a section holds the indexes and tombstones; the rest are rows.
             if self.changed == Index::ZERO {
                 (self.changed, self.removed) = fields.required()?;
                 self.tombstones = fields.field::<Vec<(Arc<str>, Index)>>()?.into();

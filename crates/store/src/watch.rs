@@ -1,9 +1,10 @@
-//! Wakes exactly those reads that wait for what changed; no scan over all watchers.
+//! Wakes exactly the blocking queries that watch a changed key, without scanning all watchers.
 //!
-//! **Invariant**: a key is registered while, and only while, it has a watcher.
-//! **Invariant**: the writer publishes a state before it wakes, and a watcher is registered before
-//! its owner reads the state: a change is either in the state that was read, or wakes. (Both sides
-//! go through the lock of the key's shard, which orders them.)
+//! **Invariant**: a key is registered if and only if it has a watcher.
+//!
+//! **Invariant**: the writer publishes a state before waking watchers, and a watcher is registered
+//! before its owner reads the state. A change is therefore either in the state that was read or
+//! causes a wake-up. Both sides take the lock of the key's shard, which orders them.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -15,11 +16,12 @@ use tokio::sync::Notify;
 use super::Scope;
 use super::change::PrefixShape;
 
-/// The keys that have watchers.
+/// The registry of watched keys.
 #[derive(Debug, Default)]
 pub(super) struct Watches {
     lists: DashMap<Scope, Arc<WaitList>>,
-    /// Counts the watchers of prefixes. A changed name is looked up only with these lengths.
+    /// The number of prefix watchers per shape. A changed name is only looked up with these prefix
+    /// lengths.
     shapes: Mutex<BTreeMap<PrefixShape, usize>>,
 }
 
@@ -31,14 +33,14 @@ struct WaitList {
 }
 
 impl Watches {
-    /// Registers a wait.
+    /// Registers a watcher for `key`.
     pub(super) fn watch(self: &Arc<Self>, key: &Scope) -> Watcher {
         if let Some(shape) = key.shape() {
             *self.lock_shapes().entry(shape).or_default() += 1;
         }
         let waiting = {
             let entry = self.lists.entry(key.clone()).or_default();
-            // Counted under the shard's lock, so that the entry is not removed in between.
+            // Increment under the shard lock, so that the entry cannot be removed in between.
             entry.watchers.fetch_add(1, Ordering::Relaxed);
             Arc::clone(&entry)
         };
@@ -50,7 +52,8 @@ impl Watches {
         }
     }
 
-    /// Wakes the watchers of `key` if it has `moved`, which is called only if there are any.
+    /// Wakes the watchers of `key` if `moved` returns true. `moved` is only called if there are
+    /// watchers.
     pub(super) fn wake_if(&self, key: &Scope, moved: impl FnOnce(&Scope) -> bool) {
         let waiting = self.lists.get(key).map(|entry| Arc::clone(&entry));
         if let Some(waiting) = waiting.filter(|_| moved(key)) {
@@ -59,17 +62,17 @@ impl Watches {
         }
     }
 
-    /// Whether there is no watcher.
+    /// Returns whether there are no watchers.
     pub(super) fn is_empty(&self) -> bool {
         self.lists.is_empty()
     }
 
-    /// Lists all watched keys, for a change whose extent is not known.
+    /// Returns all watched keys, for a change of unknown extent.
     pub(super) fn keys(&self) -> Vec<Scope> {
         self.lists.iter().map(|entry| entry.key().clone()).collect()
     }
 
-    /// Lists the shapes of the watched prefixes.
+    /// Returns the shapes of the watched prefixes.
     pub(super) fn shapes(&self) -> Vec<PrefixShape> {
         self.lock_shapes().keys().copied().collect()
     }
@@ -84,7 +87,8 @@ impl Watches {
     }
 }
 
-/// One registered wait: created before the state is read, so that no change is missed.
+/// A registered watch on one scope. Create it before reading the state, so that no change is
+/// missed.
 #[derive(Debug)]
 pub struct Watcher {
     watches: Arc<Watches>,
@@ -94,11 +98,12 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Waits for the next change of the key since this watcher was made, or since the last call.
+    /// Waits until the key has changed since the previous call, or since this watcher was created.
     /// Cancel-safe.
     pub async fn changed(&mut self) {
         loop {
-            // Made before the count is read: a wake-up between the two reaches it.
+            // Create the future before reading the counter, so that a wake-up in between is not
+            // lost.
             let notified = self.waiting.changed.notified();
             let changes = self.waiting.changes.load(Ordering::Acquire);
             if changes != self.seen {

@@ -1,9 +1,12 @@
-//! Applies the log and publishes the state, with its projection: the views that DNS answers from.
+//! Applies the log and publishes the state together with its projection, the views that DNS answers
+//! from.
 //!
-//! **Invariant**: the `Writer` is not `Clone`. On a server, Raft's state machine owns it.
-//! **Invariant**: a command changes everything that it names or, if it is refused, nothing.
-//! **Invariant**: a batch is published in this order: projection, state, wake-ups, outcomes. A caller
-//! that has seen an outcome or an index finds at least that state in DNS and HTTP.
+//! **Invariant**: the `Writer` is not `Clone`. On a server, the Raft state machine owns it.
+//!
+//! **Invariant**: a command is applied in full or, if it is rejected, not at all.
+//!
+//! **Invariant**: a batch is published in this order: projection, state, wake-ups, outcomes. A
+//! caller that has seen an outcome or an index finds at least that state in DNS and HTTP.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,22 +20,23 @@ use super::command::{Command, Outcome};
 use super::reader::{Publication, Reader};
 use super::{Changes, Operation, Projection, Scope, State};
 
-/// A broken invariant while applying: a bug or a damaged log, never a user's mistake. Nothing of
-/// the batch was published; the caller stops writing and says why, DNS goes on from memory.
+/// An invariant was violated while applying the log. This means a bug or a damaged log, never a
+/// user error. Nothing of the batch was published. The caller stops writing and reports the error,
+/// while DNS keeps answering from memory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the state is corrupt at index {index}: {what}")]
 pub struct Corrupt {
-    /// Position in the log.
+    /// The log index at which the violation was detected.
     pub index: Index,
-    /// The broken invariant.
+    /// The violated invariant.
     pub what: String,
 }
 
-/// The one writer of the state.
+/// The single writer of the state.
 #[derive(Debug)]
 pub struct Writer {
     state: State,
-    /// The state that readers see: `state` before the batch in hand.
+    /// The state that readers see: `state` as it was before the current batch.
     published: Arc<State>,
     pub(super) shared: Arc<Publication>,
 }
@@ -53,12 +57,12 @@ pub(super) fn open(projection: Projection) -> (Writer, Reader) {
 }
 
 impl Writer {
-    /// Gives the position in the log up to which everything is applied.
+    /// Returns the last applied log index.
     pub fn applied(&self) -> Index {
         self.state.applied
     }
 
-    /// Gives the published state.
+    /// Returns the published state.
     pub fn state(&self) -> Arc<State> {
         Arc::clone(&self.published)
     }
@@ -75,7 +79,7 @@ impl Writer {
         let outcomes: Result<Vec<_>, _> = outcomes.collect();
         let outcomes = outcomes.inspect_err(|_| self.roll_back())?;
         let before = self.publish(&changes)?;
-        // A watcher that registers after this look loads the state that was just published.
+        // A watcher that registers after this check loads the state that was just published.
         if !self.shared.watches.is_empty() {
             let keys = changes.catalog.keys.into_iter().map(Scope::Catalog);
             self.wake(&before, keys.collect::<HashSet<_>>());
@@ -84,7 +88,7 @@ impl Writer {
         Ok(outcomes)
     }
 
-    /// Replaces the state by that of a snapshot, and wakes all reads that can see a difference.
+    /// Replaces the state with that of a snapshot, and wakes all watchers whose scope differs.
     ///
     /// # Errors
     /// [`Corrupt`]: `state` is older than what is applied, or differs at the same index; nothing changed.
@@ -106,10 +110,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Begins a start with the state of a snapshot, or with an empty one.
+    /// Starts recovery from the state of a snapshot, or from an empty state.
     ///
     /// # Errors
-    /// [`Corrupt`]: readers have seen another state already.
+    /// [`Corrupt`]: another state has already been published.
     pub fn recover(mut self, state: State) -> Result<Recovery, Corrupt> {
         if self.published.applied != Index::ZERO {
             let what = Broken("what was kept comes after something was published");
@@ -138,7 +142,7 @@ impl Writer {
         applied.map_err(|broken| corrupt(index, broken))
     }
 
-    /// Publishes the projection and then the state; returns the state before.
+    /// Publishes the projection and then the state. Returns the previous state.
     fn publish(&mut self, changes: &Changes) -> Result<Arc<State>, Corrupt> {
         let projection = &self.shared.projection;
         if let Err(broken) = self.state.project(&self.published, changes, projection) {
@@ -165,8 +169,8 @@ impl Writer {
         }
     }
 
-    /// Wakes the watchers of changed names and of their prefixes, each once. It compares no indexes:
-    /// that of a prefix takes a scan.
+    /// Wakes the watchers of changed names and of their prefixes, once each. Indexes are not
+    /// compared, because computing that of a prefix takes a scan.
     fn wake_names(&self, changed: &[Names]) {
         let (watches, mut woken) = (&self.shared.watches, HashSet::new());
         let shapes = watches.shapes();
@@ -176,23 +180,23 @@ impl Writer {
     }
 }
 
-/// A state that is being restored at a start. Readers see an empty one until [`Recovery::finish`], so
-/// entries change in place and the projection is made only once.
+/// A state being restored at startup. Readers see an empty state until [`Recovery::finish`], so
+/// entries are modified in place and the projection is built only once.
 #[derive(Debug)]
 pub struct Recovery {
     writer: Writer,
 }
 
 impl Recovery {
-    /// Gives the position in the log up to which everything is applied.
+    /// Returns the last applied log index.
     pub fn applied(&self) -> Index {
         self.writer.applied()
     }
 
-    /// Applies commands that were committed before the start, in log order.
+    /// Replays commands that were committed before startup, in log order.
     ///
     /// # Errors
-    /// [`Corrupt`]: this state is of no use.
+    /// [`Corrupt`]: the recovered state is unusable.
     pub fn apply(&mut self, batch: Vec<(Index, Command)>) -> Result<(), Corrupt> {
         let mut changes = Changes::default();
         for (index, command) in batch {
@@ -210,14 +214,15 @@ impl Recovery {
     }
 }
 
-/// Applies the operations of one command: all of them, or none.
+/// Applies the operations of one command atomically.
 fn apply_all(
     state: &mut State,
     operations: Vec<Operation>,
     published: &State,
     changes: &mut Changes,
 ) -> Result<Outcome, Broken> {
-    // One operation refuses before it changes anything; several need a way back.
+    // A single step is rejected before it mutates anything. Only several steps need a copy to roll
+    // back to.
     let changing = operations.iter().skip_while(|it| it.is_inert());
     let steps: usize = changing.map(Operation::steps).sum();
     let before = (steps > 1).then(|| state.clone());

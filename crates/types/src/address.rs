@@ -1,22 +1,22 @@
-//! Where a node or service can be reached: an IP address or a host name, as it was registered.
+//! The address of a node or service: an IP address or a host name, as registered.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-/// Longest host name, in octets without a final dot (RFC 1035 §2.3.4).
+/// Maximum length of a host name in bytes, excluding a trailing dot (RFC 1035 §2.3.4).
 const HOST_OCTETS_MAX: usize = 253;
-/// Longest label of a host name, in octets.
+/// Maximum length of one label of a host name, in bytes.
 const LABEL_OCTETS_MAX: usize = 63;
 
-/// An address as registered: none, an IP address, or any other text, which DNS answers as a host
-/// name (CNAME).
+/// A registered address: empty, an IP address, or any other string, which DNS serves as a host name
+/// (CNAME).
 ///
-/// The registered text is kept to the letter: an IP address in another than its canonical form
-/// (`::FFFF:1.2.3.4`) stays a text, and [`Address::ip`] still reads it as an address.
+/// The registered string is preserved exactly. A non-canonical IP address (`::FFFF:1.2.3.4`) stays
+/// a string, but [`Address::ip`] still parses it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Address {
-    /// Not given: services then use their node's address.
+    /// No address. A service then uses the address of its node.
     #[default]
     None,
     /// An IPv4 address.
@@ -27,17 +27,17 @@ pub enum Address {
     Text(Box<str>),
 }
 
-/// The text is neither an IP address nor a host name; nothing was changed.
+/// The string is neither an IP address nor a host name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text:?} is no IP address or host name: {problem}")]
 pub struct AddressError {
-    /// The text that was refused.
+    /// The rejected input.
     pub text: String,
-    /// What is wrong with it.
+    /// Why it was rejected.
     pub problem: String,
 }
 
-/// Reads an address of a new registration; the empty text is none.
+/// Parses and validates the address of a new registration. An empty string means no address.
 impl FromStr for Address {
     type Err = AddressError;
     fn from_str(text: &str) -> Result<Self, AddressError> {
@@ -52,13 +52,14 @@ impl FromStr for Address {
     }
 }
 
-/// What is wrong with a host name, or else with what was meant to be an address.
+/// Explains why `host` is not a valid host name, or returns `None` if it is one.
 fn complaint(host: &str) -> Option<String> {
     let bare = host.strip_suffix('.').unwrap_or(host);
     let port = bare.rsplit_once(':').map(|(_, port)| port);
     let has_port = port.is_some_and(|port| port.parse::<u16>().is_ok());
     let allowed = |character: char| character.is_alphanumeric() || "-_.".contains(character);
     let number = |label: &str| label.bytes().all(|octet| octet.is_ascii_digit());
+    // Look for common errors first, so that the message is more useful than "bad character".
     let problem = if bare.contains("://") {
         "it is a URL, only its host belongs here"
     } else if bare.contains("${") || bare.contains("{{") {
@@ -90,7 +91,8 @@ fn complaint(host: &str) -> Option<String> {
 }
 
 impl Address {
-    /// Reads an address that is registered already, as it is: anything may be a host name.
+    /// Converts an already registered address without validation: any string is accepted as a host
+    /// name.
     pub fn from_text(text: &str) -> Self {
         match text.parse::<IpAddr>() {
             _ if text.is_empty() => Self::None,
@@ -100,7 +102,7 @@ impl Address {
         }
     }
 
-    /// The IP address, if it is one. An IPv4-mapped IPv6 address counts as IPv4.
+    /// Returns the IP address, if this is one. IPv4-mapped IPv6 addresses are returned as IPv4.
     pub fn ip(&self) -> Option<IpAddr> {
         match self {
             Self::None => None,
@@ -110,7 +112,7 @@ impl Address {
         }
     }
 
-    /// The host name, if it is neither empty nor an IP address.
+    /// Returns the host name, unless the address is empty or an IP address.
     pub fn host(&self) -> Option<&str> {
         match self {
             Self::Text(text) if self.ip().is_none() => Some(text),
@@ -123,7 +125,7 @@ impl Address {
         matches!(self, Self::None)
     }
 
-    /// Whether it is `0.0.0.0` or `::`, which reach nothing.
+    /// Whether the address is `0.0.0.0` or `::`, which clients cannot connect to.
     pub fn is_unspecified(&self) -> bool {
         self.ip().is_some_and(|ip| ip.is_unspecified())
     }

@@ -1,4 +1,4 @@
-//! Health checks as the catalog knows them.
+//! Health checks as stored in the catalog.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,39 +7,40 @@ use strum::{Display, EnumString, IntoStaticStr};
 
 use super::{CheckId, Rest, ServiceId};
 
-/// Id of the check that the servers keep on every member: whether its agent is alive.
+/// ID of the check that the servers maintain for every member to report whether its agent is alive.
 pub const SERF_HEALTH: &str = "serfHealth";
-/// Id of the check that stands while a node is in maintenance.
+/// ID of the check that exists while a node is in maintenance mode.
 pub const NODE_MAINTENANCE: &str = "_node_maintenance";
-/// What the id of the check begins with that stands while a service is in maintenance; the id of
-/// the service follows.
+/// ID prefix of the check that exists while a service is in maintenance mode. The service ID
+/// follows.
 pub const SERVICE_MAINTENANCE: &str = "_service_maintenance:";
-/// Start of the id of the check that stands while a service is drained; the id of the service follows.
+/// ID prefix of the check that exists while a service is drained. The service ID follows.
 pub const SERVICE_DRAIN: &str = "_service_drain:";
 
-/// Gives the id of the service that the check `id` holds in maintenance. A drain counts as maintenance.
+/// Returns the ID of the service that check `id` puts in maintenance. A drain counts as
+/// maintenance.
 pub fn maintained_service(id: &str) -> Option<&str> {
     id.strip_prefix(SERVICE_MAINTENANCE)
         .or_else(|| id.strip_prefix(SERVICE_DRAIN))
 }
 
-/// Health as a check reports it, best first.
+/// The status of a health check, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Display, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Status {
-    /// All is well.
+    /// Healthy.
     Passing,
-    /// Answered, but worth a look; still eligible unless `only_passing`.
+    /// Degraded, but still returned in DNS answers unless `only_passing` is set.
     Warning,
-    /// Not answered to anyone.
+    /// Failing, and excluded from DNS answers.
     Critical,
 }
 
-/// The text is none of the three statuses; nothing was changed.
+/// The string is not a valid check status.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("check status {text:?} is none of passing, warning, critical")]
 pub struct StatusError {
-    /// The text that was refused.
+    /// The rejected input.
     pub text: String,
 }
 
@@ -64,15 +65,15 @@ impl FromStr for Status {
     }
 }
 
-/// How a check is carried out.
+/// The kind of a health check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, EnumString, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum CheckType {
-    /// Not known: registered at the catalog, or by configuration.
+    /// Unknown: the check was registered through the catalog or by configuration.
     #[default]
     #[strum(serialize = "")]
     Unknown,
-    /// The service reports by itself within a time to live.
+    /// The service reports its own status before a TTL expires.
     Ttl,
     /// HTTP request.
     Http,
@@ -89,7 +90,7 @@ pub enum CheckType {
     H2Ping,
     /// Program inside a container.
     Docker,
-    /// State of a service of the operating system.
+    /// State of an operating system service.
     OsService,
     /// Health of another service or node.
     Alias,
@@ -98,23 +99,24 @@ pub enum CheckType {
 }
 
 impl CheckType {
-    /// The type that an agent calls by this name; `None` for another name.
+    /// Parses the type name that an agent reports. Returns `None` for an unknown name.
     pub fn named(name: &str) -> Option<Self> {
         name.parse().ok().filter(|known| *known != Self::Unknown)
     }
 
-    /// The name on the API; empty when unknown.
+    /// Returns the name used in the API, which is empty for an unknown type.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 }
 
-/// What the catalog API says about how a check is carried out; only shown, never run by herald.
+/// The definition of a check as given to the catalog API. herald only displays it and never runs
+/// it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CheckDefinition {
     /// Time between runs.
     pub interval: Option<Duration>,
-    /// Longest time for one run.
+    /// Timeout of one run.
     pub timeout: Option<Duration>,
     /// Time in critical state after which the service is removed.
     pub deregister_critical_service_after: Option<Duration>,
@@ -130,7 +132,7 @@ pub struct CheckDefinition {
     pub tcp: Box<str>,
 }
 
-/// A check in the catalog. Name and tags of its service are those of the instance it belongs to.
+/// A check in the catalog. Its service name and tags come from the instance it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Check {
     /// Id, unique on its node.
@@ -139,22 +141,22 @@ pub struct Check {
     pub name: Box<str>,
     /// Latest result.
     pub status: Status,
-    /// Free text of the operator.
+    /// Free-form notes from the operator.
     pub notes: Box<str>,
     /// Output of the latest run.
     pub output: Box<str>,
     /// The instance it belongs to; `None` for a check of the node.
     pub service_id: Option<ServiceId>,
-    /// How it is carried out.
+    /// The kind of check.
     pub check_type: CheckType,
     /// Details given through the catalog API.
     pub definition: Option<Box<CheckDefinition>>,
-    /// What its agent said besides; `None` where that is nothing.
+    /// Passthrough fields sent by the agent, if any.
     pub rest: Option<Rest>,
 }
 
 impl Check {
-    /// Gives the text that explains the status: the output, or the reason of a maintenance.
+    /// Returns the explanation of the status: the output, or for a maintenance check its notes.
     pub fn reason(&self) -> &str {
         if self.is_maintenance() {
             self.notes.trim()
@@ -163,7 +165,7 @@ impl Check {
         }
     }
 
-    /// Whether this is the check that the servers keep on each member.
+    /// Whether this is the `serfHealth` check that the servers maintain for each member.
     pub fn is_serf_health(&self) -> bool {
         self.id.as_str().eq_ignore_ascii_case(SERF_HEALTH)
     }

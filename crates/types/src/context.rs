@@ -1,4 +1,4 @@
-//! What every read and write of shared state carries with it.
+//! The context that accompanies every read and write of shared state.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::{Datacenter, Index};
 
-/// How fresh a read must be: the API's default, `?consistent` or `?stale`.
+/// The consistency mode of a read: the default, `?consistent` or `?stale`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
     /// Served by the leader under its lease.
@@ -18,38 +18,38 @@ pub enum Consistency {
     Stale,
 }
 
-/// What a caller accepts of the agent's cache (`?cached`, with `Cache-Control`, RFC 9111 §5.2.1). As in
-/// Consul, the ages matter only for reads that no blocking query keeps current.
+/// A caller's constraints on cached responses (`?cached` with `Cache-Control`, RFC 9111 §5.2.1). As
+/// in Consul, the ages apply only to reads that no blocking query keeps up to date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CachePolicy {
-    /// Age from which the servers are asked first; `None` accepts any.
+    /// Age at which a cached response is refreshed from the servers first. `None` accepts any age.
     pub max_age: Option<Duration>,
-    /// Age up to which the cache answers if they fail (RFC 5861 §4).
+    /// Maximum age of a cached response that is served if the servers fail (RFC 5861 §4).
     pub stale_if_error: Duration,
 }
 
-/// Carried by every call into `api`, forwarded verbatim between servers: the place where
-/// access control and other datacenters live.
+/// Per-request options for access control, routing and consistency. Passed to every call into `api`
+/// and forwarded verbatim between servers.
 #[derive(Clone, Debug, Default)]
 pub struct RequestContext {
-    /// Secret of the caller; `None` is anonymous.
+    /// The caller's secret token; `None` is anonymous.
     pub token: Option<Arc<str>>,
-    /// Datacenter asked for; `None` is the local one.
+    /// The target datacenter; `None` is the local one.
     pub datacenter: Option<Datacenter>,
-    /// Peered cluster whose entries are asked for; `None` is this one. herald has no peers, so a
-    /// read that names one sees nothing.
+    /// The peered cluster to read from; `None` is this one. herald has no peers, so a read that
+    /// names one returns nothing.
     pub peer: Option<Arc<str>>,
-    /// How fresh the answer must be.
+    /// How fresh the response must be.
     pub consistency: Consistency,
     /// Lets the agent answer a read from its cache. Never forwarded.
     pub cache: Option<CachePolicy>,
-    /// Long poll: wait until the result's index is above this one; `None` does not wait.
+    /// For a blocking query, the index that the result must exceed. `None` does not block.
     pub index: Option<Index>,
-    /// Longest wait of a long poll.
+    /// Maximum wait of a blocking query.
     pub wait: Option<Duration>,
-    /// Longest time the whole call may take; `None` takes the API's default.
+    /// Timeout of the whole call; `None` uses the API's default.
     pub deadline: Option<Duration>,
-    /// Whether a write fails on a server that does not lead, where it would else go to the leader.
+    /// Whether a write on a follower fails instead of being forwarded to the leader.
     pub leader_only: bool,
     /// The caller's address; `None` is the agent itself.
     pub source: Option<IpAddr>,

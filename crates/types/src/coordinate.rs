@@ -1,39 +1,39 @@
-//! Network coordinates: where a node is in a space whose distances are round-trip times.
+//! Network coordinates: positions in a space in which distance estimates round-trip time.
 
 use std::time::Duration;
 
-/// Where a node is (Vivaldi with heights and adjustments, as serf speaks it). All in seconds.
+/// A node's Vivaldi coordinate with height and adjustment, as used by serf. Values are in seconds.
 ///
-/// Two are equal if they are so bit by bit: they are compared where a log is applied, and every
-/// server must come to the same result.
+/// Equality is bitwise, because coordinates are compared while the log is applied and every server
+/// must reach the same result.
 #[derive(Clone, Copy, Debug)]
 pub struct Coordinate {
-    /// Place in the space.
+    /// The Euclidean position.
     pub vector: [f64; Coordinate::DIMENSIONS],
-    /// How sure the place is; 1.5 is not at all.
+    /// The error estimate of the position; 1.5 means no confidence.
     pub error: f64,
-    /// Correction of every distance; may be below zero.
+    /// Offset added to every distance; may be negative.
     pub adjustment: f64,
-    /// Time from the node to the core of the network.
+    /// Latency from the node to the network core.
     pub height: f64,
 }
 
-/// The coordinate is invalid. The texts are those of Consul; nothing was changed.
+/// The coordinate is invalid. The messages match Consul's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CoordinateError {
-    /// Another number of dimensions than [`Coordinate::DIMENSIONS`].
+    /// The number of dimensions is not [`Coordinate::DIMENSIONS`].
     #[error("incompatible coordinate")]
     Dimensions,
-    /// A number is infinite or none at all.
+    /// A component is infinite or NaN.
     #[error("invalid coordinate")]
     Numbers,
 }
 
 impl Coordinate {
-    /// Dimensions of the space, which all agents of a pool must agree on.
+    /// Number of dimensions. All agents of a pool must agree on it.
     pub const DIMENSIONS: usize = 8;
 
-    /// Where a node without any measurement stands.
+    /// The coordinate of a node that has no measurements yet.
     pub const START: Self = Self {
         vector: [0.0; Self::DIMENSIONS],
         error: 1.5,
@@ -41,7 +41,7 @@ impl Coordinate {
         height: 1e-5,
     };
 
-    /// A coordinate of finite numbers.
+    /// Creates a coordinate, checking its dimensions and that all components are finite.
     ///
     /// # Errors
     /// [`CoordinateError`].
@@ -62,29 +62,30 @@ impl Coordinate {
         valid.then_some(coordinate).ok_or(CoordinateError::Numbers)
     }
 
-    /// Whether all of its numbers are finite.
+    /// Whether all components are finite.
     pub fn is_valid(&self) -> bool {
         self.numbers().all(f64::is_finite)
     }
 
-    /// The estimated round-trip time between two nodes. Capped at the longest `Duration` for
-    /// numbers that no network has.
+    /// Estimates the round-trip time between two nodes. Saturates at `Duration::MAX` for absurd
+    /// values.
     pub fn distance(&self, other: &Self) -> Duration {
         let raw = self.span(other) + self.height + other.height;
-        // Adjustments may be below zero, times may not.
+        // Adjustments can be negative, but a round-trip time cannot.
         let adjusted = raw + self.adjustment + other.adjustment;
         let seconds = if adjusted > 0.0 { adjusted } else { raw };
         Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
     }
 
-    /// The most by which a node's distance to any other has changed since it was at `earlier`.
+    /// Returns an upper bound on how much the distance to any other node has changed since
+    /// `earlier`.
     pub fn shift(&self, earlier: &Self) -> Duration {
         let offset = |it: &Self| it.height + it.adjustment;
         let seconds = self.span(earlier) + (offset(self) - offset(earlier)).abs();
         Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
     }
 
-    /// The Euclidean distance of both vectors.
+    /// Returns the Euclidean distance between the two vectors.
     fn span(&self, other: &Self) -> f64 {
         let pairs = self.vector.iter().zip(&other.vector);
         let square: f64 = pairs.map(|(own, other)| (own - other).powi(2)).sum();

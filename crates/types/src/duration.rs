@@ -1,4 +1,4 @@
-//! Durations as Go writes them: `10s`, `1h30m`, `400ms`, `9.99s`, `-1s`.
+//! Durations in Go's syntax: `10s`, `1h30m`, `400ms`, `9.99s`, `-1s`.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -9,33 +9,33 @@ const MILLISECOND: u128 = 1_000_000;
 const SECOND: u128 = 1_000_000_000;
 const MINUTE: u128 = 60 * SECOND;
 const HOUR: u128 = 60 * MINUTE;
-/// Longest span, in nanoseconds: what 63 bits hold, about 292 years.
+/// Maximum duration in nanoseconds: 63 bits, or about 292 years.
 const NANOSECONDS_MAX: u128 = i64::MAX as u128;
-/// Digits after the point that still count; a nanosecond is 1e-9 of the second, 3e-13 of the hour.
+/// Number of significant fractional digits. A nanosecond is 1e-9 seconds, or 3e-13 hours.
 const FRACTION_DIGITS_MAX: usize = 15;
 
-/// A length of time with its sign.
+/// A duration that may be negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Span {
     /// Zero or more.
     Forward(Duration),
-    /// Less than zero; the length without the sign.
+    /// Less than zero. Holds the absolute value.
     Backward(Duration),
 }
 
-/// A text is no duration. Nothing was changed.
+/// The string is not a valid duration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
     /// Not a number with a unit.
     #[error("time: invalid duration {text:?}")]
     Invalid {
-        /// The text that was refused.
+        /// The rejected input.
         text: String,
     },
     /// A number without a unit.
     #[error("time: missing unit in duration {text:?}")]
     MissingUnit {
-        /// The text that was refused.
+        /// The rejected input.
         text: String,
     },
     /// A unit other than ns, us, ms, s, m, h.
@@ -43,13 +43,13 @@ pub enum DurationError {
     UnknownUnit {
         /// The unit found.
         unit: String,
-        /// The text that was refused.
+        /// The rejected input.
         text: String,
     },
 }
 
-/// Reads a duration: an optional sign, then numbers with units (`ns`, `us`, `ms`, `s`, `m`, `h`),
-/// of at most 292 years in all. A bare `0` needs no unit.
+/// Parses a duration: an optional sign, then numbers with units (`ns`, `us`, `ms`, `s`, `m`, `h`),
+/// totalling at most 292 years. A bare `0` needs no unit.
 ///
 /// # Errors
 /// [`DurationError`].
@@ -74,7 +74,7 @@ pub fn parse(text: &str) -> Result<Span, DurationError> {
     })
 }
 
-/// Writes a duration the way Go prints it: `1h30m0s`, `5s`, `1.5s`, `400ms`, `0s`.
+/// Formats a duration as Go does: `1h30m0s`, `5s`, `1.5s`, `400ms`, `0s`.
 pub fn format(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
     let mut text = String::new();
@@ -113,7 +113,7 @@ fn invalid(text: &str) -> DurationError {
     }
 }
 
-/// Adds up `1h30m`; in nanoseconds.
+/// Sums the components of a string such as `1h30m`, in nanoseconds.
 fn sum(text: &str, unsigned: &str) -> Result<u128, DurationError> {
     let mut rest = unsigned;
     let mut total = 0_u128;
@@ -162,7 +162,8 @@ fn unit_of(unit: &str, text: &str, number: &str) -> Result<u128, DurationError> 
     }
 }
 
-/// `1.5` × unit, in nanoseconds, cut off; `None` if it is no number or too large.
+/// Multiplies a decimal such as `1.5` by `unit`, truncating to nanoseconds. Returns `None` if it is
+/// malformed or too large.
 fn scaled(number: &str, unit: u128) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {

@@ -1,14 +1,14 @@
-//! Cuts what others wrote to a bounded text.
+//! Truncates untrusted text to a bounded length.
 
-/// Gives the whole characters among the first `octets_max` octets of `text`.
+/// Returns the longest prefix of `text` that fits the byte limit and ends on a character boundary.
 pub fn head(text: &str, octets_max: usize) -> &str {
     let mut ends = (0..=octets_max.min(text.len())).rev();
     ends.find_map(|end| text.get(..end)).unwrap_or_default()
 }
 
-/// Makes of octets a text of at most `octets_max` octets; what is no UTF-8 is replaced.
+/// Converts bytes to a string that fits the byte limit, replacing invalid UTF-8.
 pub fn text(octets: &[u8], octets_max: usize) -> String {
     let text = String::from_utf8_lossy(octets);
-    // A replacement is longer than what it replaces.
+    // Truncate after converting: a replacement character is longer than the byte it replaces.
     head(&text, octets_max).to_owned()
 }

@@ -1,7 +1,6 @@
-//! Position in the log of changes.
+//! Positions in the Raft log.
 
-/// A Raft index: the position of a change in the log that all servers share. `0` is before any
-/// change.
+/// A Raft index: the position of a change in the replicated log. `0` precedes every change.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display,
 )]
@@ -11,7 +10,7 @@ impl Index {
     /// Before any change.
     pub const ZERO: Self = Self(0);
 
-    /// The next position.
+    /// Returns the next index.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0 + 1)

@@ -1,12 +1,12 @@
-//! The checked vocabulary and model of the whole program: names, addresses, indexes, nodes,
-//! services, checks.
+//! The validated data model shared by the whole program: names, addresses, indexes, nodes, services
+//! and checks.
 //!
-//! Everything here is valid by construction: a value of one of these types has passed the checks
-//! that its constructor documents. No serde attributes, no I/O, no async: the edges (HTTP,
-//! the agent RPC and the log) convert to and from their own encodings.
+//! Every type is valid by construction: a value has passed the checks that its constructor
+//! documents. There are no serde attributes, no I/O and no async code. HTTP, the agent RPC and the
+//! Raft log each convert to and from their own encoding.
 //!
-//! **Invariant**: names compare without regard to ASCII case (RFC 4343 §3) and keep the spelling
-//! in which they were registered.
+//! **Invariant**: names compare ASCII case-insensitively (RFC 4343 §3) and keep the spelling they
+//! were registered with.
 
 mod address;
 mod check;

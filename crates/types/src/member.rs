@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// State of a member in the gossip pool; the numbers are those of the API.
+/// The status of a member of the gossip pool. The discriminants are the values used in the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberStatus {
-    /// Not known.
+    /// Unknown.
     None = 0,
-    /// Answers probes.
+    /// Responds to probes.
     Alive = 1,
-    /// Has announced that it goes.
+    /// Has announced that it is leaving.
     Leaving = 2,
-    /// Has gone.
+    /// Has left.
     Left = 3,
-    /// Does not answer probes.
+    /// Does not respond to probes.
     Failed = 4,
 }
 
 impl MemberStatus {
-    /// The word of the `members` table.
+    /// Returns the name shown in the `members` table.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -41,10 +41,10 @@ pub struct Member {
     pub address: IpAddr,
     /// Gossip port.
     pub port: u16,
-    /// What it says about itself: role, datacenter, build … Shared by all published lists.
+    /// The member's tags, such as role, datacenter and build. Shared by all published member lists.
     pub tags: Arc<BTreeMap<String, String>>,
-    /// State.
+    /// Status.
     pub status: MemberStatus,
-    /// What it speaks: least, greatest and spoken version of memberlist, then of serf.
+    /// The minimum, maximum and current protocol version of memberlist, then of serf.
     pub versions: [u8; 6],
 }

@@ -1,47 +1,46 @@
-//! Metadata: sorted pairs of text on nodes and services.
+//! Metadata: sorted string pairs on nodes and services.
 
 use super::{Failover, FailoverError};
 
-/// Most pairs on one node or service.
+/// Maximum number of pairs on one node or service.
 const PAIRS_MAX: usize = 64;
-/// Longest key, in octets.
+/// Maximum key length in bytes.
 const KEY_OCTETS_MAX: usize = 128;
-/// Longest value, in octets.
+/// Maximum value length in bytes.
 const VALUE_OCTETS_MAX: usize = 512;
 
-/// Metadata pairs, sorted by key, each key once. Cheap when empty.
+/// Metadata pairs with unique keys, sorted by key. Cheap when empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meta(Box<[(Box<str>, Box<str>)]>);
 
-/// The metadata is invalid; nothing was changed. The texts are those of Consul, which
-/// clients show.
+/// The metadata is invalid. The messages match Consul's, because clients display them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MetaError {
     /// More than 64 pairs.
     #[error("Node metadata cannot contain more than 64 key/value pairs")]
     Pairs,
-    /// The datacenters to fail over to cannot be read.
+    /// The list of failover datacenters is malformed.
     #[error(transparent)]
     Failover(#[from] FailoverError),
-    /// One pair is not acceptable.
+    /// One pair is invalid.
     #[error("Couldn't load metadata pair ('{key}', '{value}'): {reason}")]
     Pair {
         /// The pair's key.
         key: String,
         /// The pair's value.
         value: String,
-        /// What is wrong with it, with the limit.
+        /// The rule it violates, including the limit.
         reason: &'static str,
     },
 }
 
 impl Meta {
-    /// Takes pairs as they are, later ones winning: for pairs that need no check (the catalog API
-    /// accepts any).
+    /// Collects pairs without validation, as the catalog API does. For duplicate keys the last
+    /// value wins.
     pub fn from_pairs(pairs: impl IntoIterator<Item = (String, String)>) -> Self {
         let boxed = |(key, value): (String, String)| (key.into(), value.into());
         let pairs: Box<[(Box<str>, Box<str>)]> = pairs.into_iter().map(boxed).collect();
-        // As they come from a log or a snapshot, which hold millions of them.
+        // Fast path: pairs from the log or a snapshot, which hold millions, are already sorted.
         if pairs.is_sorted_by(|(left, _), (right, _)| left < right) {
             return Self(pairs);
         }
@@ -49,9 +48,9 @@ impl Meta {
         Self(sorted.into_iter().collect())
     }
 
-    /// Takes the metadata of a node after the checks of the agent API: at most 64 pairs; keys of 1
-    /// to 128 octets of `[A-Za-z0-9_-]` without the reserved prefix `consul-`; values up to 512
-    /// octets.
+    /// Collects node metadata and validates it as the agent API does: at most 64 pairs, keys of 1
+    /// to 128 bytes of `[A-Za-z0-9_-]` without the reserved prefix `consul-`, and values of up to
+    /// 512 bytes.
     ///
     /// # Errors
     /// The first pair that breaks a rule.
@@ -61,8 +60,8 @@ impl Meta {
         Ok(meta)
     }
 
-    /// Validates the metadata of a service as [`Meta::validated`] does. No DNS record shows it, so its
-    /// keys may have any characters but control characters.
+    /// Validates service metadata like [`Meta::validated`]. It never appears in DNS records, so
+    /// keys may contain anything except control characters.
     ///
     /// # Errors
     /// The first pair that breaks a rule.
@@ -86,7 +85,7 @@ impl Meta {
         wrong.map_or(Ok(()), Err)
     }
 
-    /// The value of `key`, which is matched exactly.
+    /// Returns the value of `key`, which is case-sensitive.
     pub fn get(&self, key: &str) -> Option<&str> {
         let position = self
             .0
@@ -95,7 +94,7 @@ impl Meta {
         self.0.get(position).map(|(_, value)| &**value)
     }
 
-    /// All pairs in key order.
+    /// Iterates over the pairs in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
         self.0.iter().map(|(key, value)| (&**key, &**value))
     }

@@ -6,50 +6,50 @@ use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// Longest name of a node or service, in octets: leaves room for `.service.<dc>.<domain>` below the
-/// 255 octets of a whole name (RFC 1035 §2.3.4).
+/// Maximum length of a node or service name in bytes. Leaves space for `.service.<dc>.<domain>`
+/// within the 255 bytes of a domain name (RFC 1035 §2.3.4).
 const NAME_OCTETS_MAX: usize = 180;
-/// Longest label of a domain name, in octets (RFC 1035 §2.3.4).
+/// Maximum length of a DNS label in bytes (RFC 1035 §2.3.4).
 const LABEL_OCTETS_MAX: usize = 63;
-/// Longest id of a service or check, in octets.
+/// Maximum length of a service or check ID in bytes.
 const ID_OCTETS_MAX: usize = 1024;
 
-/// A text is no name. Nothing was changed; the same text fails again.
+/// The string is not a valid name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// The name has no characters.
+    /// The name is empty.
     #[error("{what} is empty")]
     Empty {
-        /// What the name denotes, as in `service name`.
+        /// The kind of name, such as `service name`.
         what: &'static str,
     },
     /// The name is longer than herald accepts.
     #[error("{what} has {octets} octets, at most {max} are allowed")]
     Length {
-        /// What the name denotes.
+        /// The kind of name.
         what: &'static str,
-        /// Length found, in octets.
+        /// Actual length in bytes.
         octets: usize,
-        /// Longest allowed, in octets.
+        /// Maximum length in bytes.
         max: usize,
     },
-    /// A dot-separated part is longer than a DNS label or empty: no question could ever name it.
+    /// A dot-separated label is empty or too long, so no DNS query could contain the name.
     #[error(
         "{what} {name:?} has a label of {octets} octets, 1 to 63 are allowed (RFC 1035 section 2.3.4)"
     )]
     Label {
-        /// What the name denotes.
+        /// The kind of name.
         what: &'static str,
-        /// The text that was refused.
+        /// The rejected input.
         name: String,
         /// Length of the label, in octets.
         octets: usize,
     },
 }
 
-/// Whether `text` is one host-name label as Consul's own names use it: letters, digits, hyphens.
+/// Whether `text` is a single host name label of letters, digits and hyphens, as Consul expects.
 ///
-/// Other names are legal in the catalog and in the DNS, but are worth a warning.
+/// Other names are legal in the catalog and in DNS, but deserve a warning.
 pub fn is_dns_label(text: &str) -> bool {
     (1..=LABEL_OCTETS_MAX).contains(&text.len())
         && text
@@ -80,7 +80,7 @@ fn validate_labels(what: &'static str, text: &str) -> Result<(), NameError> {
     }
 }
 
-/// ASCII case-insensitive order: the order in which lists are answered.
+/// Compares ASCII case-insensitively. Lists in responses are sorted in this order.
 fn compare_folded(left: &str, right: &str) -> Ordering {
     let (mut left_rest, mut right_rest) = (left.as_bytes(), right.as_bytes());
     while let (Some((left_word, left_next)), Some((right_word, right_next))) = (
@@ -92,20 +92,20 @@ fn compare_folded(left: &str, right: &str) -> Ordering {
             unequal => return unequal,
         }
     }
-    // Less than a word is left of one of them. Filled up with zeros: where that is equal, the
-    // shorter one is the beginning of the longer.
+    // One side has less than a word left. Compare zero-padded words; if they are equal, the shorter
+    // string is a prefix of the longer.
     first_word(left_rest)
         .cmp(&first_word(right_rest))
         .then_with(|| left.len().cmp(&right.len()))
 }
 
-/// The first eight octets, or all of them and zeros, folded.
+/// Returns the first eight bytes, zero-padded and case-folded.
 fn first_word(octets: &[u8]) -> u64 {
     if let Some(word) = octets.first_chunk() {
         return fold_word(*word);
     }
     let mut word = [0; 8];
-    // Two overlapping halves: a loop over octets takes several times as long.
+    // Copy two overlapping halves: a byte loop takes several times as long.
     if let (Some(first), Some(last)) = (octets.first_chunk::<4>(), octets.last_chunk::<4>()) {
         let place = octets.len() - 4;
         word[..4].copy_from_slice(first);
@@ -118,19 +118,20 @@ fn first_word(octets: &[u8]) -> u64 {
     fold_word(word)
 }
 
-/// Eight octets in ASCII lower case, as a number of the same order.
+/// Converts eight bytes to ASCII lower case and returns them as an integer that sorts the same way.
 ///
-/// Names are compared at every step of every lookup in an ordered map: a loop over octets was a
-/// third of the time of applying a change.
+/// Names are compared at every step of an ordered map lookup. A byte loop here took a third of the
+/// time needed to apply a change.
 fn fold_word(octets: [u8; 8]) -> u64 {
     const ONES: u64 = 0x0101_0101_0101_0101;
     const HIGH: u64 = 0x80 * ONES;
     let word = u64::from_be_bytes(octets);
     let low = word & !HIGH;
-    // The high bit of each octet says whether it is at least `A`, and whether it is above `Z`.
+    // Set the high bit of each byte that is at least `A`, and of each that is above `Z`.
     let from_a = low + (0x80 - 0x41) * ONES;
     let above_z = low + (0x7f - 0x5a) * ONES;
     let capitals = from_a & !above_z & !word & HIGH;
+    // Shifting 0x80 right by two gives 0x20, the ASCII case bit.
     word | (capitals >> 2)
 }
 
@@ -141,18 +142,17 @@ macro_rules! name {
         pub struct $name(Arc<str>);
 
         impl $name {
-            /// The name as it was registered.
+            /// Returns the name as it was registered.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
 
-            /// The name in ASCII lower case: the key that DNS lookups use.
+            /// Returns the name in ASCII lower case, the key used by DNS lookups.
             pub fn folded(&self) -> Box<[u8]> {
                 self.0.as_bytes().to_ascii_lowercase().into()
             }
 
-            /// Whether both are the same allocation, so that an equal spelling need not be kept
-            /// twice.
+            /// Whether both names are equal including case, so that one allocation can serve both.
             pub fn same_spelling(&self, other: &Self) -> bool {
                 Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
             }
@@ -209,12 +209,12 @@ macro_rules! name {
 }
 
 name! {
-    /// Name of a node: dot-separated labels of 1 to 63 octets, 180 octets in all. Any octets are
-    /// accepted; `[A-Za-z0-9-]` is what other software expects.
+    /// A node name: dot-separated labels of 1 to 63 bytes, at most 180 bytes in total. Any bytes
+    /// are accepted, but other software expects `[A-Za-z0-9-]`.
     NodeName, "node name", validate_labels
 }
 name! {
-    /// Name of a service: dot-separated labels of 1 to 63 octets, 180 octets in all.
+    /// A service name: dot-separated labels of 1 to 63 bytes, at most 180 bytes in total.
     ///
     /// A name with a dot is accepted, but the dot makes it unreachable over DNS (dots separate
     /// tags there): callers log a warning where [`is_dns_label`] is false.
@@ -234,25 +234,25 @@ name! {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, derive_more::Display)]
 pub struct Datacenter(Arc<str>);
 
-/// A text names no datacenter. Nothing was changed.
+/// The string is not a valid datacenter name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DatacenterError {
     /// A character other than a letter, a digit, `-` or `_`.
     #[error("datacenter {name:?} may only have letters, digits, '-' and '_'")]
     Characters {
-        /// The text that was refused.
+        /// The rejected input.
         name: String,
     },
     /// Empty, or longer than a DNS label.
     #[error("datacenter has {octets} octets, 1 to 63 are allowed")]
     Length {
-        /// Length found, in octets.
+        /// Actual length in bytes.
         octets: usize,
     },
 }
 
 impl Datacenter {
-    /// The name, in lower case.
+    /// Returns the name, in lower case.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -1,4 +1,4 @@
-//! Ranges of addresses.
+//! IP address ranges in CIDR notation.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -9,23 +9,23 @@ use std::str::FromStr;
 pub struct Network {
     /// First address.
     pub address: IpAddr,
-    /// Leading bits that count.
+    /// Prefix length in bits.
     pub prefix: u8,
 }
 
-/// The text is no range of addresses.
+/// The string is not valid CIDR notation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid CIDR address: {0}")]
 pub struct NetworkError(pub String);
 
 impl Network {
-    /// Clears the bits of the address that do not count.
+    /// Returns the network with the host bits of its address cleared.
     #[must_use]
     pub fn truncated(self) -> Self {
         ipnet::IpNet::new(self.address, self.prefix).map_or(self, Self::from)
     }
 
-    /// Whether `ip` is in it. An IPv4 address mapped into IPv6 is the IPv4 address.
+    /// Whether the network contains `ip`. IPv4-mapped IPv6 addresses count as IPv4.
     pub fn contains(&self, ip: IpAddr) -> bool {
         match (self.address, ip.to_canonical()) {
             (IpAddr::V4(first), IpAddr::V4(ip)) => {

@@ -10,7 +10,7 @@ use super::{Address, Meta, NodeName};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
 pub struct NodeId(uuid::Uuid);
 
-/// The text is no UUID; nothing was changed.
+/// The string is not a UUID.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("node id {text:?} is not a UUID: {reason}")]
 pub struct NodeIdError {
@@ -19,17 +19,17 @@ pub struct NodeIdError {
 }
 
 impl NodeId {
-    /// A new random id (UUID version 4).
+    /// Generates a random ID (UUID version 4).
     pub fn random() -> Self {
         Self(uuid::Uuid::new_v4())
     }
 
-    /// The id with these 128 bits.
+    /// Creates an ID from its 128 bits.
     pub fn from_u128(bits: u128) -> Self {
         Self(uuid::Uuid::from_u128(bits))
     }
 
-    /// Its 128 bits.
+    /// Returns the 128 bits of the ID.
     pub fn as_u128(self) -> u128 {
         self.0.as_u128()
     }
@@ -39,6 +39,7 @@ impl FromStr for NodeId {
     type Err = NodeIdError;
     fn from_str(text: &str) -> Result<Self, NodeIdError> {
         match uuid::Uuid::try_parse(text) {
+            // `try_parse` also accepts other forms; only the hyphenated one has 36 characters.
             Ok(id) if text.len() == 36 => Ok(Self(id)),
             Ok(_) => Err(NodeIdError {
                 text: text.to_owned(),
@@ -61,20 +62,20 @@ impl fmt::Debug for NodeId {
 /// A node as registered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Identity, where the registration gave one.
+    /// The node ID, if the registration included one.
     pub id: Option<NodeId>,
     /// Name, unique in the datacenter.
     pub name: NodeName,
     /// Address that its services use unless they have their own.
     pub address: Address,
-    /// Further addresses by label: `lan`, `wan`, `lan_ipv4`, `lan_ipv6` …
+    /// Additional addresses by tag: `lan`, `wan`, `lan_ipv4`, `lan_ipv6` …
     pub tagged_addresses: BTreeMap<Box<str>, Address>,
-    /// Metadata; answered as TXT records.
+    /// Metadata, served as TXT records.
     pub meta: Meta,
 }
 
 impl Node {
-    /// Makes a node that has only its name and address.
+    /// Creates a node with only a name and an address.
     pub fn new(name: NodeName, address: Address) -> Self {
         Self {
             id: None,

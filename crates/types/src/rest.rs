@@ -1,28 +1,29 @@
-//! Fields that agents send, and that herald stores and gives back but never acts on.
+//! Passthrough fields: agents send them, and herald stores and returns them without interpreting
+//! them.
 
 use std::sync::Arc;
 
-/// Fields of a service or check that are kept only to be given back as they came: agents compare what
-/// they read with what they have, and write an entry anew where it differs.
+/// Fields of a service or check that are stored only to be returned unchanged. Agents compare the
+/// catalog with their local state and register an entry again if it differs.
 ///
-/// The octets are the agent RPC's, which alone reads them. Equal ones are in memory once where they
-/// can share: see [`Rest::share`].
+/// The bytes are opaque to everything but the agent RPC. Equal values can share one allocation: see
+/// [`Rest::share`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rest(Arc<Box<[u8]>>);
 
 impl Rest {
-    /// Keeps `octets`; `None` if there are none.
+    /// Wraps the encoded fields. Returns `None` if they are empty.
     pub fn new(octets: impl Into<Box<[u8]>>) -> Option<Self> {
         let octets = octets.into();
         (!octets.is_empty()).then(|| Self(Arc::new(octets)))
     }
 
-    /// What was kept.
+    /// Returns the encoded fields.
     pub fn octets(&self) -> &[u8] {
         &self.0
     }
 
-    /// Takes the memory of `other` where both are equal.
+    /// Makes `own` share the allocation of `other` if both are equal.
     pub fn share(own: &mut Option<Self>, other: Option<&Self>) {
         if let (Some(own), Some(other)) = (own, other)
             && own == other

@@ -8,7 +8,7 @@ use super::{Address, Meta, Rest, ServiceId, ServiceName};
 /// Id and name of the service that every server registers for itself.
 pub const SERVERS_SERVICE: &str = "consul";
 
-/// DNS weights of an instance (RFC 2782): which one is answered depends on its checks.
+/// The DNS weights of an instance (RFC 2782). Its health decides which one is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, smart_default::SmartDefault)]
 pub struct Weights {
     /// Weight while all checks pass: 1 to 65,535.
@@ -19,19 +19,19 @@ pub struct Weights {
     pub warning: u16,
 }
 
-/// Invalid service weights; nothing was changed.
+/// The service weights are invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WeightsError {
     /// `Passing` is zero or negative.
     #[error("Invalid Weights: Passing must be greater than 0")]
     Passing,
-    /// One of them does not fit a DNS weight.
+    /// A weight does not fit in 16 bits.
     #[error("Invalid Weights: DNS Weight must be between 0 and 65535")]
     Range,
 }
 
 impl Weights {
-    /// Checks numbers as registered.
+    /// Validates the weights of a registration.
     ///
     /// # Errors
     /// `passing` below 1, or either outside 0 to 65,535.
@@ -44,16 +44,16 @@ impl Weights {
     }
 }
 
-/// One of a service's further addresses, with the port that belongs to it.
+/// An additional address of a service, with its port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TaggedAddress {
-    /// Where.
+    /// IP address or host name.
     pub address: Address,
     /// TCP or UDP port.
     pub port: u16,
 }
 
-/// Further addresses of a service by label.
+/// Additional addresses of a service, by tag.
 pub type TaggedAddresses = BTreeMap<Box<str>, TaggedAddress>;
 
 /// A service instance as registered.
@@ -67,7 +67,7 @@ pub struct Service {
     pub tags: Arc<[Arc<str>]>,
     /// Own address; [`Address::None`] means the node's.
     pub address: Address,
-    /// Port; 0 where there is none.
+    /// Port, or 0 if there is none.
     pub port: u16,
     /// Metadata.
     pub meta: Meta,
@@ -75,14 +75,14 @@ pub struct Service {
     pub weights: Weights,
     /// Whether other registrations may change the tags.
     pub enable_tag_override: bool,
-    /// Further addresses by label; `None` where there are none.
+    /// Additional addresses by tag, if any.
     pub tagged_addresses: Option<Box<TaggedAddresses>>,
-    /// What its agent said besides; `None` where that is nothing.
+    /// Passthrough fields sent by the agent, if any.
     pub rest: Option<Rest>,
 }
 
 impl Service {
-    /// Makes an instance that has only its id and name.
+    /// Creates an instance with only an ID and a name.
     pub fn new(id: ServiceId, name: ServiceName) -> Self {
         Self {
             id,
@@ -98,7 +98,7 @@ impl Service {
         }
     }
 
-    /// Whether it carries `tag`, without regard to ASCII case.
+    /// Whether the instance has `tag`, ignoring ASCII case.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|have| have.eq_ignore_ascii_case(tag))
     }

@@ -1,8 +1,8 @@
-//! Short texts that are formatted without an allocation.
+//! Short strings that are formatted without allocating.
 
 use std::fmt::{self, Write};
 
-/// A text of at most `N` octets, held by value.
+/// A string of at most `N` bytes, stored inline.
 #[derive(Clone, Copy, Debug)]
 pub struct ShortText<const N: usize> {
     octets: [u8; N],
@@ -10,7 +10,7 @@ pub struct ShortText<const N: usize> {
 }
 
 impl<const N: usize> ShortText<N> {
-    /// Formats `arguments`. The text ends before the first part that does not fit.
+    /// Formats `arguments`, stopping before the first piece that does not fit.
     pub fn new(arguments: fmt::Arguments<'_>) -> Self {
         let mut text = Self {
             octets: [0; N],
@@ -20,7 +20,7 @@ impl<const N: usize> ShortText<N> {
         text
     }
 
-    /// The text in UTF-8.
+    /// Returns the UTF-8 bytes.
     pub fn octets(&self) -> &[u8] {
         self.octets.get(..self.length).unwrap_or_default()
     }

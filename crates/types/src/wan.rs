@@ -1,4 +1,4 @@
-//! What other datacenters mean to a node or a service: its addresses there, and its failover.
+//! Cross-datacenter settings of nodes and services: WAN address translation and failover.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,17 +8,17 @@ use itertools::Itertools as _;
 
 use super::{Address, Datacenter, DatacenterError, Meta, Node, Service};
 
-/// Most datacenters that one name fails over to.
+/// Maximum number of failover datacenters for one service.
 const DATACENTERS_MAX: usize = 8;
 
-/// The datacenters that answer a service's name, in this order, while it has no eligible instance.
+/// The datacenters that DNS tries, in order, while a service has no eligible local instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, derive_more::Deref)]
 pub struct Failover(Arc<[Datacenter]>);
 
-/// The value of [`Failover::KEY`] is no list of datacenters. Nothing was changed.
+/// The value of [`Failover::KEY`] is not a valid list of datacenters.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FailoverError {
-    /// An entry is no name of a datacenter.
+    /// An entry is not a valid datacenter name.
     #[error("Invalid meta {key}: {0}", key = Failover::KEY)]
     Name(#[from] DatacenterError),
     /// There are too many entries.
@@ -27,10 +27,10 @@ pub enum FailoverError {
 }
 
 impl Failover {
-    /// The key in the metadata of a service.
+    /// The service metadata key that holds the list.
     pub const KEY: &str = "dns-failover";
 
-    /// Reads it from the metadata of a service; `None` if the key is not there.
+    /// Parses the list from service metadata. Returns `None` if the key is absent.
     ///
     /// # Errors
     /// [`FailoverError`].
@@ -39,7 +39,7 @@ impl Failover {
     }
 }
 
-/// Reads names with commas between them. The empty text is the empty list.
+/// Parses comma-separated names. An empty string is an empty list.
 impl FromStr for Failover {
     type Err = FailoverError;
 
@@ -58,13 +58,14 @@ impl fmt::Display for Failover {
     }
 }
 
-/// Finds the tagged address for other datacenters. Users write `wan`, and agents add the other two.
+/// Finds the tagged address to use from other datacenters. Users set `wan`; agents add the other
+/// two tags.
 pub fn wan_tag<T>(find: impl FnMut(&str) -> Option<T>) -> Option<T> {
     ["wan", "wan_ipv4", "wan_ipv6"].into_iter().find_map(find)
 }
 
 impl Node {
-    /// Makes its WAN address the one that DNS answers, if it has one.
+    /// Replaces the address with the WAN address, if there is one, so that DNS serves that.
     pub fn translate(&mut self) {
         let tagged = &mut self.tagged_addresses;
         let Some(wan) = wan_tag(|tag| tagged.get(tag).filter(|it| !it.is_none()).cloned()) else {
@@ -79,7 +80,8 @@ impl Node {
 }
 
 impl Service {
-    /// Makes its WAN address the one that DNS answers, if it has one. The port is that of the same tag.
+    /// Replaces the address and port with those of the WAN tag, if there is one, so that DNS serves
+    /// them.
     pub fn translate(&mut self) {
         let tagged = self.tagged_addresses.as_deref();
         let Some(wan) = wan_tag(|tag| tagged?.get(tag).cloned()) else {
@@ -102,7 +104,8 @@ impl Service {
     }
 }
 
-/// Whether `v6` is answered beside `wan`. An agent copies the LAN address into that tag by itself.
+/// Whether `v6` is served in addition to `wan`. It must differ from the LAN address, which agents
+/// copy into that tag automatically.
 fn is_second_address(v6: &Address, wan: &Address, lan: &Address) -> bool {
     v6 != lan && wan.ip().is_some_and(|ip| ip.is_ipv4())
 }

@@ -1,4 +1,4 @@
-//! `herald agent`: runs an agent until a signal ends it.
+//! `herald agent`: runs an agent until a signal stops it.
 
 mod options;
 
@@ -21,16 +21,16 @@ use herald_base::activation::Sockets;
 use herald_base::clock;
 use herald_base::log::optional;
 
-/// A further signal within this time belongs to the first: `timeout` and terminals signal a program
-/// and then its whole group.
+/// A second signal within this time counts as a duplicate, because `timeout` and terminals signal a
+/// program and then its whole process group.
 const SAME_SIGNAL: Duration = Duration::from_millis(250);
-/// Longest time for a leave: more than its own bounds add up to is never needed.
+/// Timeout for a graceful leave. The leave's own timeouts never add up to more.
 const LEAVE_MAX: Duration = Duration::from_secs(30);
-/// Longest time for threads of the runtime that do not end by themselves.
+/// How long to wait at exit for runtime threads that do not finish by themselves.
 const RUNTIME_END: Duration = Duration::from_millis(50);
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    // Before anything else: the first thread may exist after this.
+    // This must come first, before any thread is spawned.
     let sockets = Sockets::from_environment();
     let flags = read_flags(arguments)?;
     let mut config = match Config::load(&flags) {
@@ -56,7 +56,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     }
 }
 
-/// Says why no agent runs, in the way the banner speaks.
+/// Prints a startup error in the banner's style.
 fn fail(message: impl std::fmt::Display) -> Exit {
     eprintln!("==> {message}");
     Exit::Code(1)
@@ -70,7 +70,7 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
         ("config_file", &options.config_file),
         ("config_dir", &options.config_dir),
     ] {
-        // Files and directories count in the order in which they were given.
+        // Files and directories are merged in command-line order.
         let positions = matches.indices_of(id).into_iter().flatten();
         files.extend(positions.zip(paths.iter().cloned()));
     }
@@ -88,8 +88,8 @@ fn read_flags(arguments: &[String]) -> Result<Flags, Exit> {
     })
 }
 
-/// Variables that name an interface whose first IPv4 address is bound to, as container images know
-/// them; the first that is set counts, and flags win.
+/// Environment variables, as used by container images, that name an interface whose first IPv4
+/// address to bind. The first one set wins, and flags override them.
 const INTERFACES: [(&str, [(&str, &str); 2]); 2] = [
     (
         "bind_addr",
@@ -113,7 +113,7 @@ const INTERFACES: [(&str, [(&str, &str); 2]); 2] = [
     ),
 ];
 
-/// What those variables set.
+/// Returns the settings that those variables imply.
 fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     for (key, variables) in INTERFACES {
@@ -124,6 +124,7 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
         let Some((name, flag, interface)) = given else {
             continue;
         };
+        // The name is interpolated into a template, so restrict its characters.
         let part = |letter: char| letter.is_ascii_alphanumeric() || "_-.:@".contains(letter);
         if !interface.chars().all(part) {
             anyhow::bail!("{name} is {interface:?}, which is no name of an interface");
@@ -137,9 +138,9 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
     Ok(settings)
 }
 
-/// Runs an agent until a signal comes, and returns the exit code.
+/// Runs an agent until it is told to stop, and returns the exit code.
 async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8> {
-    // Listen before anything else, so that no signal during the start is lost.
+    // Install the handlers first, so that no signal is lost during startup.
     let mut signals = Signals::listen().context("cannot listen for signals")?;
     let leave = config.leave;
     let agent = Agent::start_logged(config, log).await?;
@@ -161,6 +162,7 @@ async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8>
         StopRequest::Stop { code } => code,
         StopRequest::Leave => depart(&agent, &mut signals).await,
     };
+    // A second signal cuts the shutdown short.
     let forced = signals.another(caught);
     let stopped = tokio::select! {
         stopped = agent.stop() => stopped,
@@ -176,12 +178,12 @@ async fn serve(config: &Config, log: logging::Access, gate: &Gate) -> Result<u8>
     Ok(code)
 }
 
-/// Writes the HTTP address into the file that the environment names, if it names one.
+/// Writes the HTTP address to the file named in the environment, if any.
 fn publish_address(agent: &Agent) {
     if let Some(path) = environment::value(environment::ADDRESS_FILE)
         && let Some(address) = agent.http_addresses().first()
     {
-        // Linux takes a connection to a wildcard address as one to loopback.
+        // A wildcard address is fine here: Linux treats a connection to it as one to loopback.
         optional(
             "a file with the HTTP address",
             std::fs::write(path, address.to_string()),
@@ -189,20 +191,20 @@ fn publish_address(agent: &Agent) {
     }
 }
 
-/// How an agent is to end.
+/// How the agent should stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopRequest {
-    /// It takes leave of the other members first.
+    /// Leave the cluster gracefully first.
     Leave,
-    /// At once.
+    /// Stop immediately.
     Stop {
-        /// With this exit code.
+        /// The exit code.
         code: u8,
     },
 }
 
 impl StopRequest {
-    /// What an end asks for that no signal has brought.
+    /// Converts the reason why an agent ended on its own, without a signal.
     fn of(end: End) -> Self {
         match end {
             End::Left => Self::Stop { code: 0 },
@@ -214,9 +216,9 @@ impl StopRequest {
     }
 }
 
-/// Takes leave of the other members, and returns the exit code: 0 once they know. HTTP and DNS go
-/// on meanwhile, since lookups still come until the others have taken this agent out. Another
-/// signal ends the wait.
+/// Leaves the cluster and returns the exit code, which is 0 once the other members know. HTTP and
+/// DNS keep serving, because lookups arrive until the others have removed this agent. A second
+/// signal aborts the wait.
 async fn depart(agent: &Agent, signals: &mut Signals) -> u8 {
     print("==> Gracefully shutting down agent...\n");
     let caught = clock::now();
@@ -243,14 +245,14 @@ async fn depart(agent: &Agent, signals: &mut Signals) -> u8 {
     }
 }
 
-/// The signals that an agent obeys.
+/// The signals that an agent handles.
 struct Signals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
-    /// SIGUSR2: a stop after which the agent comes back.
+    /// SIGUSR2: stop for a restart, without leaving.
     restart: Signal,
-    /// SIGUSR1, at which Consul prints its metrics. Scripts that send it must not kill the agent.
+    /// SIGUSR1, on which Consul prints its metrics. Scripts that send it must not kill the agent.
     _ignored: Signal,
 }
 
@@ -265,10 +267,10 @@ impl Signals {
         })
     }
 
-    /// Waits for a signal that ends the agent and returns how. Calls `reload` for each that asks for
-    /// it.
+    /// Waits for a signal that stops the agent, and returns how to stop. Calls `reload` on each
+    /// SIGHUP.
     async fn wait(&mut self, leave: Leave, reload: impl Fn()) -> StopRequest {
-        // An agent that stops as it was told to has not failed, whether it leaves or not.
+        // A requested stop is a success, whether or not the agent leaves.
         let asked = |leaves: bool| {
             if leaves {
                 StopRequest::Leave
@@ -287,7 +289,8 @@ impl Signals {
                     return asked(leave.on_terminate);
                 }
                 _ = self.restart.recv() => {
-                    // No key can make this a leave, which would end the node's services, sessions and locks.
+                    // Never a leave, whatever the settings: that would remove the node's services,
+                    // sessions and locks.
                     tracing::info!(target: "herald::agent", "Caught signal: signal=user defined signal 2; stopping for a restart");
                     return asked(false);
                 }
@@ -299,7 +302,7 @@ impl Signals {
         }
     }
 
-    /// Waits for another signal that ends the agent than the one that was caught at `caught`.
+    /// Waits for a second stop signal, ignoring duplicates of the one caught at `caught_at`.
     async fn another(&mut self, caught: Instant) {
         loop {
             tokio::select! {

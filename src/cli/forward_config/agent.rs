@@ -1,4 +1,4 @@
-//! Learns from a running agent where it answers DNS, and for which domains.
+//! Queries a running agent for its DNS addresses and domains.
 
 use std::iter::once;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,7 +13,7 @@ use herald_client::http::HttpAddress;
 use crate::cli::block_on;
 use crate::cli::connection::Connection;
 
-/// The agent as `/v1/agent/self` describes it.
+/// The relevant fields of `/v1/agent/self`.
 #[derive(Deserialize)]
 pub(super) struct Description {
     #[serde(rename = "DebugConfig")]
@@ -40,14 +40,14 @@ struct Member {
     advertised: IpAddr,
 }
 
-/// Asks the agent for its description.
+/// Fetches the agent's description.
 pub(super) fn ask(connection: &Connection) -> Result<Description> {
     block_on(connection.client()?.get("/v1/agent/self"))?
         .context("Error querying agent (with -dns-addr, no agent is needed)")
 }
 
 impl Description {
-    /// Gives one DNS address of the agent that this machine reaches.
+    /// Returns one DNS address of the agent that this machine can reach.
     pub(super) fn reachable_address(&self, connection: &Connection) -> Result<SocketAddr> {
         let remote = remote_address(&connection.address()?, self.member.advertised);
         let server = choose(&self.listeners()?, remote)?;
@@ -59,7 +59,7 @@ impl Description {
         Ok(server)
     }
 
-    /// Gives the address of each server of the datacenter, with the DNS port of this agent.
+    /// Returns the address of each server in the datacenter, with this agent's DNS port.
     pub(super) fn servers(&self, connection: &Connection) -> Result<Vec<SocketAddr>> {
         let own = choose(&self.listeners()?, Some(self.member.advertised))?;
         let peers: Vec<SocketAddr> = block_on(connection.client()?.get("/v1/status/peers"))?
@@ -79,7 +79,7 @@ impl Description {
         Ok(servers.sorted().collect())
     }
 
-    /// Gives `domain`, and `alt_domain` if there is one.
+    /// Returns `domain`, and `alt_domain` if it is set.
     pub(super) fn domains(&self) -> Result<Vec<String>> {
         let alternative = self.dns.alt_domain.iter().filter(|it| !it.is_empty());
         once(&self.dns.domain)
@@ -101,12 +101,13 @@ impl Description {
     }
 }
 
-/// Validates a name that the agent has told: it goes into a configuration file.
+/// Validates a name reported by the agent, because it ends up in a configuration file.
 fn validated(name: &str) -> Result<String> {
     parse_domain(name).map_err(|why| anyhow!("The agent's {why}"))
 }
 
-/// Gives the address at which other machines reach the agent, unless it was asked on loopback.
+/// Returns the address at which other machines reach the agent, or `None` if it was queried
+/// locally.
 fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
     let (HttpAddress::Plain(target) | HttpAddress::Secure(target)) = http else {
         return None;
@@ -116,7 +117,7 @@ fn remote_address(http: &HttpAddress, advertised: IpAddr) -> Option<IpAddr> {
     (!is_local).then_some(ip)
 }
 
-/// Picks one listener, since all belong to one agent, and replaces a wildcard with a real address.
+/// Picks one of the agent's listeners, and replaces a wildcard with a concrete address.
 fn choose(listeners: &[SocketAddr], remote: Option<IpAddr>) -> Result<SocketAddr> {
     let reachable = |it: &&SocketAddr| remote.is_none() || !it.ip().is_loopback();
     let Some(listener) = listeners.iter().find(reachable).or(listeners.first()) else {

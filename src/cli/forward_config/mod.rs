@@ -1,11 +1,11 @@
-//! `herald forward-config`: prints the settings that make a resolver ask herald, or a name server copy
-//! its zone.
+//! `herald forward-config`: prints settings that make a resolver forward to herald, or a name
+//! server transfer its zone.
 //!
-//! - `agent` learns address and domains from a running agent.
+//! - `agent` queries a running agent for its address and domains.
 //! - `reverse` turns networks into reverse zones.
-//! - `snippets` writes the settings in each resolver's language, and `secondary` in each name server's.
+//! - `snippets` renders the settings for each resolver, and `secondary` for each name server.
 //!
-//! `tests/shipping/resolvers` runs every snippet in its resolver, and `secondaries` beside it the others.
+//! The end-to-end tests `resolvers` and `secondaries` run every snippet in the real program.
 
 mod agent;
 mod reverse;
@@ -27,42 +27,42 @@ use self::snippets::{Forwarding, Resolver};
 use super::connection::Connection;
 use super::{Exit, flags, print};
 
-/// The port of `-dns-addr` where it names none.
+/// The default port for `-dns-addr`.
 const PORT: u16 = 8600;
-/// The domain where neither a flag nor an agent names one.
+/// The domain to use if neither a flag nor an agent supplies one.
 const DOMAIN: &str = "consul";
 
-/// Prints the settings that make a resolver send herald's names to this agent. The first lines say
+/// Prints settings that make a resolver forward herald's names to this agent. The first lines say
 /// which file they belong in. The resolver is one of systemd-resolved, dnsmasq, unbound, bind,
-/// coredns, knot-resolver, pdns-recursor and resolv.conf. With -secondary it prints those of a name
-/// server that keeps a copy of the zone.
+/// coredns, knot-resolver, pdns-recursor and resolv.conf. With -secondary it prints settings for a
+/// name server that transfers the zone.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// DNS address of an agent: IP or IP:port, default port 8600. Repeat it for several agents.
-    /// With this flag the command asks no agent.
+    /// DNS address of an agent: IP or IP:port, default port 8600; may be repeated. With this flag
+    /// the command does not query an agent.
     #[arg(long, value_name = "address", value_parser = parse_server)]
     dns_addr: Vec<SocketAddr>,
     /// Domain to forward; may be repeated. Default: `domain` and `alt_domain` of the agent, or
     /// consul with -dns-addr.
     #[arg(long, value_name = "name", value_parser = parse_domain)]
     domain: Vec<String>,
-    /// Network whose reverse names go to herald, such as 10.1.0.0/16; may be repeated. Default:
+    /// Network whose reverse lookups go to herald, such as 10.1.0.0/16; may be repeated. Default:
     /// none.
     #[arg(long, value_name = "network", value_parser = reverse::parse_network)]
     reverse: Vec<Network>,
-    /// Name server to write for, in place of a resolver: bind, knot, nsd or powerdns. Its primaries
-    /// are -dns-addr, or all servers with the DNS port of this agent.
+    /// Secondary name server to print settings for, instead of a resolver: bind, knot, nsd or
+    /// powerdns. Its primaries are -dns-addr, or all servers on this agent's DNS port.
     #[arg(long, value_name = "name")]
     secondary: Option<Secondary>,
     /// Name of the TSIG key, for -secondary. Default: `dns_config.transfer.key_name` of the agent.
     #[arg(long, value_name = "name", value_parser = parse_domain)]
     key_name: Option<String>,
-    /// File with the secret of that key in base64. No agent tells its secret.
+    /// File with that key's secret in base64. Agents never reveal the secret.
     #[arg(long, value_name = "path")]
     key_file: Option<PathBuf>,
-    /// Resolver to write for.
+    /// Resolver to print settings for.
     resolver: Option<Resolver>,
 }
 
@@ -83,7 +83,8 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
 }
 
 impl Options {
-    /// Gathers what to forward from the flags, and from the agent if no flag names a server.
+    /// Collects the forwarding settings from the flags, and from the agent unless `-dns-addr` is
+    /// given.
     fn forwarding(self) -> Result<Forwarding> {
         if self.key_name.is_some() || self.key_file.is_some() {
             bail!("-key-name and -key-file need -secondary");
@@ -110,7 +111,8 @@ impl Options {
         })
     }
 
-    /// Gathers the zone and its servers from the flags, and from the agent if no flag names a server.
+    /// Collects the zone and its primaries from the flags, and from the agent unless `-dns-addr` is
+    /// given.
     fn primaries(self) -> Result<Primaries> {
         if self.resolver.is_some() || !self.reverse.is_empty() || self.domain.len() > 1 {
             bail!("-secondary takes one -domain, and neither a resolver nor -reverse");

@@ -7,7 +7,7 @@ use itertools::Itertools;
 
 use herald_types::Network;
 
-/// Reads the value of `-reverse`.
+/// Parses the value of `-reverse`.
 pub(super) fn parse_network(text: &str) -> Result<Network> {
     let network: Network = text.parse()?;
     ensure!(
@@ -19,12 +19,14 @@ pub(super) fn parse_network(text: &str) -> Result<Network> {
     Ok(network)
 }
 
-/// Gives the zones that cover exactly `network`: several where its prefix ends inside a label.
+/// Returns the zones that cover exactly `network`. There are several if its prefix ends inside a
+/// label.
 pub(super) fn zones(network: Network) -> Vec<String> {
     let (first, address_bits, label_bits) = match network.address {
         IpAddr::V4(ip) => (ip.to_bits().into(), 32, 8),
         IpAddr::V6(ip) => (ip.to_bits(), 128, 4),
     };
+    // Round up to a label boundary: 8 bits for IPv4, 4 for IPv6.
     let zone_bits = network.prefix.next_multiple_of(label_bits);
     let name = |zone: u128| {
         let shifts = (0..zone_bits).step_by(label_bits.into());

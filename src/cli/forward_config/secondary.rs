@@ -1,11 +1,11 @@
-//! Writes the settings that make a name server a secondary of herald's zone. `docs/secondaries.md` gives
-//! the reasons at more length.
+//! Renders the settings that make a name server a secondary for herald's zone.
+//! `docs/secondaries.md` explains them in detail.
 
 use std::net::SocketAddr;
 
 use itertools::Itertools as _;
 
-/// A name server that can keep a copy of the zone.
+/// A name server that can act as a secondary for the zone.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(super) enum Secondary {
     Bind,
@@ -22,7 +22,7 @@ pub(super) struct Primaries {
     pub(super) key: Option<Key>,
 }
 
-/// A TSIG key for hmac-sha256.
+/// A TSIG key for HMAC-SHA256.
 #[derive(Debug)]
 pub(super) struct Key {
     pub(super) name: String,
@@ -31,7 +31,7 @@ pub(super) struct Key {
 }
 
 impl Secondary {
-    /// Writes the settings.
+    /// Renders the settings.
     pub(super) fn snippet(self, primaries: &Primaries) -> String {
         let settings = match self {
             Self::Bind => bind(primaries),
@@ -50,7 +50,7 @@ impl Primaries {
         self.servers.iter().map(write).join(separator)
     }
 
-    /// Writes the part about the key, or nothing.
+    /// Renders the key's part with `write`, or returns an empty string if there is no key.
     fn with_key(&self, write: impl Fn(&str, &str) -> String) -> String {
         let key = self.key.as_ref();
         key.map(|key| write(&key.name, &key.secret))

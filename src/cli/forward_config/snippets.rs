@@ -1,20 +1,20 @@
-//! Writes the settings of each resolver. `docs/resolvers.md` gives the reasons at more length.
+//! Renders the settings for each resolver. `docs/resolvers.md` explains them in detail.
 
 use std::net::SocketAddr;
 
 use anyhow::{Result, bail, ensure};
 use itertools::Itertools;
 
-/// The only port that `resolv.conf` knows.
+/// The only port that `resolv.conf` supports.
 const DNS_PORT: u16 = 53;
-/// glibc reads three `nameserver` lines, and one must stay for outside names.
+/// glibc reads three `nameserver` lines, and one must remain for external names.
 const RESOLV_CONF_SERVERS_MAX: usize = 2;
-/// Most addresses that Knot Resolver's `policy.FORWARD` takes.
+/// Maximum number of addresses for Knot Resolver's `policy.FORWARD`.
 const KNOT_SERVERS_MAX: usize = 4;
-/// Most addresses that a Corefile's `forward` takes.
+/// Maximum number of addresses for a Corefile's `forward`.
 const COREDNS_SERVERS_MAX: usize = 15;
 
-/// A program that can send some names to herald and the others elsewhere.
+/// A resolver that can forward some names to herald and the rest elsewhere.
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub(super) enum Resolver {
     SystemdResolved,
@@ -29,7 +29,7 @@ pub(super) enum Resolver {
     ResolvConf,
 }
 
-/// The zones that go to herald, and the agents that answer for them.
+/// The zones to forward to herald, and the agents that serve them.
 #[derive(Debug)]
 pub(super) struct Forwarding {
     pub(super) servers: Vec<SocketAddr>,
@@ -38,10 +38,10 @@ pub(super) struct Forwarding {
 }
 
 impl Resolver {
-    /// Writes the settings.
+    /// Renders the settings.
     ///
     /// # Errors
-    /// The resolver cannot take that many servers, or their port.
+    /// The resolver does not support that many servers, or their port.
     pub(super) fn snippet(self, forwarding: &Forwarding) -> Result<String> {
         match self {
             Self::SystemdResolved => Ok(systemd_resolved(forwarding)),
@@ -57,13 +57,13 @@ impl Resolver {
 }
 
 impl Forwarding {
-    /// Writes each zone, the reverse ones last.
+    /// Renders each zone with `write`, reverse zones last.
     fn each_zone(&self, separator: &str, write: impl Fn(&str) -> String) -> String {
         let zones = self.domains.iter().chain(&self.reverse_zones);
         zones.map(|zone| write(zone)).join(separator)
     }
 
-    /// Writes each server.
+    /// Renders each server with `write`.
     fn each_server(&self, separator: &str, write: impl Fn(&SocketAddr) -> String) -> String {
         self.servers.iter().map(write).join(separator)
     }
@@ -173,7 +173,7 @@ fn coredns(forwarding: &Forwarding) -> Result<String> {
     forwarding.validate_server_count("CoreDNS", COREDNS_SERVERS_MAX)?;
     let zones = forwarding.each_zone(" ", str::to_owned);
     let servers = forwarding.each_server(" ", SocketAddr::to_string);
-    // One agent needs no `failover`, which older versions refuse.
+    // A single agent needs no `failover`, which older CoreDNS versions reject.
     let fail_over = if forwarding.servers.len() > 1 {
         " {
         policy sequential

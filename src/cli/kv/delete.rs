@@ -5,19 +5,19 @@ use anyhow::{Context, Result, bail, ensure};
 use super::shared::{MISSING_KEY, Store, key_argument, print_line};
 use crate::cli::{Exit, block_on, flags};
 
-/// Deletes a key; one that does not exist is no error. With -recurse it deletes all keys that start
-/// with a prefix: foo means food and foo/bar too.
+/// Deletes a key. A missing key is not an error. With -recurse it deletes all keys that start with
+/// a prefix: foo also matches food and foo/bar.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     store: Store,
-    /// Delete only if the key has -modify-index.
+    /// Delete only if the key's modify index equals -modify-index.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     cas: bool,
-    /// Index of the key's last change, for -cas.
+    /// Expected modify index of the key, for -cas.
     #[arg(long, value_name = "index", default_value_t = 0)]
     modify_index: u64,
-    /// Delete all keys with this prefix. The prefix "" must be written out: it means all keys.
+    /// Delete all keys with this prefix. To delete every key, pass the prefix "" explicitly.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     recurse: bool,
     /// The key, or the prefix.

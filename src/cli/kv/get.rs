@@ -8,7 +8,7 @@ use herald_client::kv::Entry;
 use super::shared::{MISSING_KEY, READ_FAILED, Store, key_argument, print_line};
 use crate::cli::{Exit, block_on, flags};
 
-/// Shows the value of a key, and fails if there is no such key. With -recurse or -keys it shows all
+/// Prints the value of a key, and fails if it does not exist. With -recurse or -keys it lists all
 /// keys that start with a prefix.
 #[derive(Debug, clap::Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
@@ -18,7 +18,7 @@ pub(super) struct Options {
     /// Show values in base64.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     base64: bool,
-    /// Show also indexes, flags and the session that holds the key's lock.
+    /// Also show indexes, flags and the session that holds the key's lock.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     detailed: bool,
     /// Show only the names of the keys with this prefix, up to the next separator.
@@ -27,7 +27,7 @@ pub(super) struct Options {
     /// Show all keys with this prefix, as key:value.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     recurse: bool,
-    /// Text behind which -keys cuts a name; -separator= shows whole names.
+    /// Separator after which -keys truncates a name; -separator= shows full names.
     #[arg(long, value_name = "text", default_value = "/")]
     separator: String,
     /// The key, or the prefix.
@@ -79,7 +79,7 @@ impl Options {
     }
 }
 
-/// Lays out the fields of an entry, up to where its value follows.
+/// Formats an entry's metadata fields, ending with the label for its value.
 fn details(entry: &Entry) -> String {
     let fields = [
         format!("CreateIndex      {}", entry.create_index),

@@ -9,25 +9,27 @@ use crate::cli::{Exit, block_on, flags};
 
 const WRITE_FAILED: &str = "Error! Failed writing data";
 
-/// Writes a value under a key. The value may begin with a dash; put two dashes before one that spells a flag.
+/// Writes a value to a key. The value may start with a dash; if it looks like a flag, put two
+/// dashes before it.
 #[derive(Debug, clap::Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
     #[command(flatten)]
     store: Store,
-    /// Write only if -session gets the key's lock.
+    /// Write only if -session acquires the key's lock.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     acquire: bool,
-    /// The value is given in base64.
+    /// Decode the value from base64.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     base64: bool,
-    /// Write only if the key has -modify-index; without that, only if the key does not exist.
+    /// Write only if the key's modify index equals -modify-index; without that flag, only if the
+    /// key does not exist.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     cas: bool,
-    /// Number to store with the key; only clients give it a meaning.
+    /// Number to store with the key, for use by clients.
     #[arg(long, value_name = "number", default_value_t = 0)]
     flags: u64,
-    /// Index of the key's last change, for -cas.
+    /// Expected modify index of the key, for -cas.
     #[arg(long, value_name = "index", default_value_t = 0)]
     modify_index: u64,
     /// Write only if -session holds the key's lock, and release it.
@@ -36,7 +38,8 @@ pub(super) struct Options {
     /// Session for -acquire and -release.
     #[arg(long, value_name = "id", default_value = "")]
     session: String,
-    /// The key, then the value: a text, @file, or - for standard input. Without one the value is empty.
+    /// The key, then the value: a string, @file, or - for standard input. The value is empty if
+    /// omitted.
     #[arg(allow_hyphen_values = true)]
     key_and_value: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! The flags, arguments and output that the commands of `herald kv` share.
+//! Flags, argument parsing and output shared by the `herald kv` commands.
 
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 
@@ -13,7 +13,7 @@ use crate::cli::text::escape_lines;
 pub(super) const MISSING_KEY: &str = "Error! Missing KEY argument";
 pub(super) const READ_FAILED: &str = "Error querying agent";
 
-/// Flags that say whose keys are meant.
+/// Flags that select the agent and datacenter of the KV store.
 #[derive(Debug, clap::Args)]
 pub(super) struct Store {
     #[command(flatten)]
@@ -29,7 +29,7 @@ impl Store {
     }
 }
 
-/// Gives the key or prefix that `arguments` name, without the slash that people put before it.
+/// Returns the key or prefix in `arguments`, without a leading slash.
 pub(super) fn key_argument(arguments: &[String]) -> Result<Option<&str>> {
     match arguments {
         [] => Ok(None),
@@ -38,7 +38,7 @@ pub(super) fn key_argument(arguments: &[String]) -> Result<Option<&str>> {
     }
 }
 
-/// Refuses a key that cannot be written under its own name.
+/// Rejects a key that is empty or starts with a slash.
 pub(super) fn validate_key(key: &str) -> Result<()> {
     ensure!(!key.is_empty(), "Missing key name");
     ensure!(
@@ -48,7 +48,8 @@ pub(super) fn validate_key(key: &str) -> Result<()> {
     Ok(())
 }
 
-/// Gives the data that an argument stands for: a file behind `@`, standard input for `-`, else itself.
+/// Returns the data for an argument: the file's content for `@path`, standard input for `-`, or
+/// else the argument itself.
 pub(super) fn load(argument: &str) -> Result<Vec<u8>> {
     if let Some(path) = argument.strip_prefix('@') {
         let read = std::fs::read(path);
@@ -63,16 +64,17 @@ pub(super) fn load(argument: &str) -> Result<Vec<u8>> {
     Ok(data)
 }
 
-/// Decodes base64, which may be broken into lines.
+/// Decodes base64, ignoring line breaks.
 pub(super) fn decode(mut text: Vec<u8>) -> Result<Vec<u8>, DecodeError> {
     text.retain(|octet| !b"\r\n".contains(octet));
     BASE64.decode(&text)
 }
 
-/// Prints data and a line feed: exactly for a file or pipe, escaped for a terminal.
+/// Prints data and a newline: verbatim to a file or pipe, and escaped to a terminal.
 ///
 /// # Errors
-/// The write failed: a backup on a full disk must not look complete. A reader that went away is no error.
+/// The write failed, so that a backup to a full disk does not look complete. A closed pipe is not
+/// an error.
 pub(super) fn print_line(data: &[u8]) -> Result<()> {
     let mut out = io::stdout().lock();
     let written = if out.is_terminal() {

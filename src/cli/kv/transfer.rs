@@ -1,4 +1,4 @@
-//! `herald kv export` and `herald kv import`: keys as a JSON list, and back.
+//! `herald kv export` and `herald kv import`: convert keys to and from a JSON list.
 
 use anyhow::{Context, Result, bail, ensure};
 use data_encoding::BASE64;
@@ -27,7 +27,7 @@ struct ExportEntry {
 pub(super) struct ExportOptions {
     #[command(flatten)]
     store: Store,
-    /// The prefix; without one, all keys.
+    /// The prefix to export; all keys if omitted.
     prefix: Vec<String>,
 }
 
@@ -47,13 +47,13 @@ pub(super) fn export(arguments: &[String]) -> Result<(), Exit> {
     Ok(print_line(&json)?)
 }
 
-/// Writes the keys that `herald kv export` has printed, one after the other. Malformed data writes
-/// none; a key that the agent refuses ends the import there.
+/// Writes the keys printed by `herald kv export`, one at a time. Malformed data writes nothing; a
+/// key that the agent rejects stops the import at that key.
 #[derive(Debug, clap::Parser)]
 pub(super) struct ImportOptions {
     #[command(flatten)]
     store: Store,
-    /// Write the keys below this prefix.
+    /// Write the keys under this prefix.
     #[arg(long, value_name = "prefix", default_value = "")]
     prefix: String,
     /// The JSON itself, @file, or - for standard input.

@@ -1,9 +1,10 @@
-//! `herald lock`: runs a program while a session holds a lock, or a place in a semaphore.
+//! `herald lock`: runs a program while a session holds a lock or a semaphore slot.
 //!
-//! `protocol` has the keys.
+//! `protocol` implements the lock on KV entries.
 //!
-//! **Invariant**: the program starts after the lock is acquired, and has ended before the lock is released.
-//! It is stopped one TTL after the last renewal; servers keep a session for twice as long.
+//! **Invariant**: the program starts after the lock is acquired, and has exited before the lock is
+//! released. It is stopped one TTL after the last renewal; servers keep a session for twice as
+//! long.
 
 mod protocol;
 
@@ -28,21 +29,21 @@ use super::connection::{Connection, ServerRead};
 use super::text::escape_lines;
 use super::{Exit, block_on, explain, flags, print};
 
-/// Octets of the program, and of the prefix, that the name of the session shows.
+/// Maximum bytes of the program, and of the prefix, that appear in the session name.
 const NAMED_OCTETS_MAX: usize = 512;
-/// TTL of the session, and the limit of each request.
+/// The session's TTL, and the timeout of each request.
 const TTL: Duration = Duration::from_secs(15);
 const ACQUISITION_FAILED: &str = "Lock acquisition failed";
 const SIGNAL_POLICY: SignalPolicy = SignalPolicy {
     interrupts: |signal| matches!(signal, Signal::SIGINT | Signal::SIGTERM),
-    // A suspended command would renew no session, yet its program would go on at `fg`.
+    // A suspended command would stop renewing its session, yet its program would resume on `fg`.
     may_suspend: false,
 };
 
-/// Waits for the lock of a prefix, runs a program with `CONSUL_LOCK_HELD=true`, and releases the lock.
-/// If the lock is lost or this command is interrupted, the program's process group gets SIGTERM, and
-/// SIGKILL five seconds later. Other signals are passed on, and the program may ask at the terminal.
-/// Reads are always consistent: -stale has no effect.
+/// Waits for the lock on a prefix, runs a program with `CONSUL_LOCK_HELD=true`, and releases the
+/// lock. If the lock is lost or this command is interrupted, the program's process group gets
+/// SIGTERM, and SIGKILL five seconds later. Other signals are forwarded, and the program may prompt
+/// on the terminal. Reads are always consistent: -stale has no effect.
 #[derive(Debug, clap::Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag")]
 pub(super) struct Options {
@@ -50,31 +51,33 @@ pub(super) struct Options {
     connection: Connection,
     #[command(flatten)]
     read: ServerRead,
-    /// Exit with 2 if the program fails or is killed. Otherwise its failure is only told.
+    /// Exit with 2 if the program fails or is killed. Otherwise its failure is only reported.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     child_exit_code: bool,
-    /// How often a failed read of the held lock is repeated, a second apart, before it counts as lost.
+    /// Number of times to retry a failed read of the held lock, one second apart, before it counts
+    /// as lost.
     #[arg(long, value_name = "count", default_value_t = 3)]
     monitor_retry: i64,
-    /// Most holders at a time. Above 1 the lock is a semaphore; all contenders must give the same number.
+    /// Maximum number of concurrent holders. Above 1 the lock is a semaphore; all contenders must
+    /// use the same number.
     #[arg(long = "n", value_name = "count", default_value_t = 1)]
     limit: i64,
-    /// Name of the session. Default: one that tells program and prefix.
+    /// Name of the session. Default: derived from the program and prefix.
     #[arg(long, value_name = "name")]
     name: Option<String>,
     /// Let the program read standard input.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     pass_stdin: bool,
-    /// Run the program through a shell; -shell=false runs it itself.
+    /// Run the program through a shell; -shell=false runs it directly.
     #[arg(long, num_args = 0..=1, default_value_t = true)]
     shell: bool,
-    /// Longest wait for the lock, such as 30s. Default: no limit.
+    /// Maximum time to wait for the lock, such as 30s. Default: no limit.
     #[arg(long, value_name = "duration", value_parser = duration::parse)]
     timeout: Option<Span>,
-    /// Older name of -timeout.
+    /// Legacy alias of -timeout.
     #[arg(long = "try", value_name = "duration", value_parser = duration::parse)]
     try_for: Option<Span>,
-    /// Tell each step.
+    /// Print each step.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     verbose: bool,
     /// The prefix, then the program with its arguments.
@@ -125,7 +128,8 @@ impl Options {
 }
 
 impl Job<'_> {
-    /// Goes from the creation of the session to its end, and tells whether the program succeeded.
+    /// Creates the session, runs the program under the lock and cleans up. Returns whether the
+    /// program succeeded.
     async fn run(&self) -> Result<bool> {
         let mut signals = Signals::listen()?;
         let mut http = self.options.connection.client()?;
@@ -145,9 +149,9 @@ impl Job<'_> {
         };
         let renewal = sessions.keep_alive(&session);
         let outcome = Box::pin(self.hold(&lock, renewal, &mut signals)).await;
-        // Also after a failure: an acquisition that was given up may have gone through.
+        // Release even after a failure, because an abandoned acquisition may have succeeded.
         let released = lock.release().await;
-        // A session that cannot be destroyed ends by its TTL.
+        // If this fails, the session expires by its TTL.
         drop(sessions.destroy(&session.id).await);
         let has_succeeded = outcome?;
         released.context("Lock release failed")?;
@@ -216,9 +220,10 @@ impl Job<'_> {
         program.with_context(|| format!("exec: {:?}", words[0]))
     }
 
-    /// Ends the program after a failure with this title, or else an interruption.
+    /// Terminates the program after a failure (title and error), or after an interrupt if `failure`
+    /// is `None`.
     async fn stop(&self, mut program: Foreground, failure: Option<(&str, Error)>) -> bool {
-        // The signals come first: output to a full pipe would keep the program alive.
+        // Signal first: printing to a full pipe could block and keep the program alive.
         let end = program.terminate().await;
         if let Some((title, error)) = failure {
             report(title, Err(error));
@@ -242,7 +247,7 @@ impl Job<'_> {
         given.unwrap_or_else(|| format!("herald lock for '{program}' at '{prefix}'"))
     }
 
-    /// Chooses the session's behaviour: the key of a semaphore's contender must go with it.
+    /// Returns the session behaviour. A semaphore contender's key must be deleted with its session.
     fn behavior(&self) -> Behavior {
         match self.limit {
             1 => Behavior::Release,
@@ -264,7 +269,7 @@ impl Job<'_> {
     }
 }
 
-/// Reports a failed program in the words of Go, and tells whether it succeeded.
+/// Reports a failed program in Go's wording, and returns whether it succeeded.
 fn report_status(status: ExitStatus) -> bool {
     let outcome = match (status.code(), status.signal().map(Signal::try_from)) {
         (Some(0), _) => Ok(()),
@@ -276,12 +281,13 @@ fn report_status(status: ExitStatus) -> bool {
     report("Error running handler", outcome)
 }
 
-/// Prints the error of `outcome`, which does not end the command, and tells whether there was none.
+/// Prints the error in `outcome`, if any, without ending the command. Returns whether `outcome` is
+/// `Ok`.
 fn report(title: &str, outcome: Result<()>) -> bool {
     let Err(error) = outcome else {
         return true;
     };
-    // Not `eprintln!`: that panics once the terminal is gone, before the lock is released.
+    // Avoid `eprintln!`, which would panic before the lock is released if the terminal is gone.
     let line = format!("{title}: {}\n", escape_lines(&explain(&error)));
     drop(io::stderr().write_all(line.as_bytes()));
     false

@@ -1,8 +1,9 @@
-//! Locks and semaphores on keys, in the layout that Go's client library uses.
+//! Locks and semaphores on KV entries, in the layout of Consul's Go client library.
 //!
-//! A lock is the key `PREFIX/.lock`, acquired by a session. A semaphore keeps its limit and its holders
-//! in that key as JSON, changed only by check-and-set. Each contender also acquires `PREFIX/SESSION`,
-//! which goes with its session: a holder without that key is dead and does not count.
+//! A lock is the key `PREFIX/.lock`, acquired by a session. A semaphore stores its limit and
+//! holders in that key as JSON, changed only by check-and-set. Each contender also acquires
+//! `PREFIX/SESSION`, which is deleted with its session: a holder without that key is dead and does
+//! not count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -16,22 +17,22 @@ use herald_base::clock;
 use herald_client::http::RequestError;
 use herald_client::kv::{Condition, Entry, Indexed, KvClient, LongPoll};
 
-/// Flags that mark the key of a lock.
+/// The `Flags` value that marks a lock's key.
 const LOCK_FLAGS: u64 = 3_304_740_253_564_472_344;
-/// Flags that mark the keys of a semaphore.
+/// The `Flags` value that marks a semaphore's keys.
 const SEMAPHORE_FLAGS: u64 = 16_210_313_421_097_356_768;
-/// Longest wait of one long poll.
+/// Wait time of one blocking query.
 const WAIT: Duration = Duration::from_secs(15);
-/// Pause after a failed read, and between attempts during a lock-delay.
+/// Delay after a failed read, and between attempts during a lock-delay.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Most attempts to leave a semaphore that others keep changing. The end of the session frees it too.
+/// Maximum attempts to release a contended semaphore. Destroying the session also frees the slot.
 const RELEASE_ATTEMPTS_MAX: usize = 16;
 
-/// One session's part in a lock, or in a semaphore if the limit is above 1.
+/// One session's handle on a lock, or on a semaphore if the limit is above 1.
 pub(super) struct Lock {
-    /// Its reads must be consistent.
+    /// Must be configured for consistent reads.
     pub(super) kv: KvClient,
-    /// The prefix with a slash at its end, or empty.
+    /// The prefix with a trailing slash, or empty.
     pub(super) directory: String,
     pub(super) limit: usize,
     pub(super) session: String,
@@ -45,18 +46,19 @@ struct SemaphoreValue {
     holders: Option<BTreeMap<String, bool>>,
 }
 
-/// The keys of a lock at one instant.
+/// A snapshot of a lock's keys.
 struct LockState {
     /// Modify index of `.lock`; 0 if that does not exist.
     cas: u64,
-    /// The living sessions that hold it.
+    /// The live sessions that hold the lock.
     holders: BTreeSet<String>,
-    /// Whether this session holds a key below the prefix.
+    /// Whether this session holds a key under the prefix.
     is_contender: bool,
 }
 
 impl Lock {
-    /// Waits until this session holds the lock; `false` once `timeout` has passed. Tries at least once.
+    /// Waits until this session holds the lock. Returns `false` if `timeout` expires, after at
+    /// least one attempt.
     pub(super) async fn acquire(&self, timeout: Option<Duration>) -> Result<bool> {
         let (start, mut poll) = (clock::now(), None);
         loop {
@@ -66,7 +68,7 @@ impl Lock {
             if !is_full && self.enter(state).await.context("failed to acquire lock")? {
                 return Ok(true);
             }
-            // The end of a lock-delay changes no key, so it ends no long poll.
+            // A lock-delay expires without changing a key, so it cannot wake a blocking query.
             let wait = if is_full { WAIT } else { PAUSE };
             let left = timeout.map_or(wait, |it| it.saturating_sub(start.elapsed()));
             if left.is_zero() {
@@ -77,7 +79,7 @@ impl Lock {
         }
     }
 
-    /// Follows the keys while this session holds the lock.
+    /// Watches the keys for as long as this session holds the lock.
     ///
     /// # Errors
     /// The lock is lost, or a read has failed more than `retries` times in a row.
@@ -92,7 +94,7 @@ impl Lock {
                 }
                 Err(error) if failures >= retries => bail!(error),
                 Err(_) => {
-                    // The next read does not wait, so that a recovery is noticed at once.
+                    // Make the next read non-blocking, so that recovery is noticed immediately.
                     (poll, failures) = (None, failures + 1);
                     sleep(PAUSE).await;
                 }
@@ -100,7 +102,8 @@ impl Lock {
         }
     }
 
-    /// Gives the lock up if this session holds it. Unlike the end of the session, that starts no lock-delay.
+    /// Releases the lock if this session holds it. Unlike destroying the session, this starts no
+    /// lock-delay.
     pub(super) async fn release(&self) -> Result<()> {
         if self.limit == 1 {
             let release = Condition::Release(&self.session);
@@ -116,7 +119,7 @@ impl Lock {
         Ok(())
     }
 
-    /// Deletes the key `.lock`; `false` if others use it.
+    /// Deletes the `.lock` key. Returns `false` if others are using it.
     pub(super) async fn clean_up(&self) -> Result<bool> {
         let state = self.state(&self.read(None).await?.content)?;
         if !state.holders.is_empty() {
@@ -125,18 +128,19 @@ impl Lock {
         Ok(state.cas == 0 || self.kv.delete(&self.key(), Some(state.cas)).await?)
     }
 
-    /// Gives the key that all contenders share.
+    /// Returns the key that all contenders share.
     pub(super) fn key(&self) -> String {
         format!("{}.lock", self.directory)
     }
 
-    /// Takes the place that is free in `state`; `false` if somebody was faster, or during a lock-delay.
+    /// Tries to take the free slot in `state`. Returns `false` if another contender was faster, or
+    /// during a lock-delay.
     async fn enter(&self, mut state: LockState) -> Result<bool> {
         let acquire = Condition::Acquire(&self.session);
         if self.limit == 1 {
             return Ok(self.kv.put(&self.key(), b"", LOCK_FLAGS, acquire).await?);
         }
-        // The own key comes first: without it, others would take this holder for dead.
+        // Acquire the contender key first, or others would consider this holder dead.
         let own = format!("{}{}", self.directory, self.session);
         if !state.is_contender && !self.kv.put(&own, b"", SEMAPHORE_FLAGS, acquire).await? {
             return Ok(false);
@@ -164,7 +168,7 @@ impl Lock {
         Ok(Indexed { index, content })
     }
 
-    /// Finds the holders in `entries`, and refuses a key that serves another purpose.
+    /// Determines the holders from `entries`. Fails if the key is used for another purpose.
     fn state(&self, entries: &[Entry]) -> Result<LockState> {
         let sessions = entries.iter().filter_map(|entry| entry.session.clone());
         let mut sessions: BTreeSet<String> = sessions.collect();

@@ -1,4 +1,4 @@
-//! `herald operator raft`: the servers of the cluster.
+//! `herald operator raft`: manages the cluster's servers.
 
 mod recover;
 
@@ -34,7 +34,7 @@ fn raft(arguments: &[String]) -> Result<(), Exit> {
     dispatch_below("operator raft", about, &RAFT, arguments)
 }
 
-/// Lists the servers of the cluster: who leads, who votes.
+/// Lists the cluster's servers, and shows which is the leader and which are voters.
 #[derive(Debug, clap::Parser)]
 struct ListOptions {
     #[command(flatten)]
@@ -43,7 +43,7 @@ struct ListOptions {
     read: ServerRead,
 }
 
-/// Removes a server from the cluster; ask the server that leads.
+/// Removes a server from the Raft configuration. Run this against the leader.
 #[derive(Debug, clap::Parser)]
 struct RemoveOptions {
     #[command(flatten)]
@@ -51,7 +51,7 @@ struct RemoveOptions {
     /// Address and port of the server.
     #[arg(long, value_name = "ip:port")]
     address: Option<String>,
-    /// Id of the server.
+    /// ID of the server.
     #[arg(long, value_name = "id")]
     id: Option<String>,
 }
@@ -86,8 +86,8 @@ fn list_peers(arguments: &[String]) -> Result<(), Exit> {
     if configuration.servers.is_empty() {
         return Err(anyhow!("Error getting the servers: this server is in no cluster yet").into());
     }
-    // The leader and the voters are listed even if this read fails. Only the WAN pool has the servers of
-    // all datacenters.
+    // The peers are listed even if this read fails. Only the WAN pool has the servers of remote
+    // datacenters.
     let pool = if options.read.datacenter.is_some() {
         "?wan=1"
     } else {
@@ -99,13 +99,13 @@ fn list_peers(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// A server's state according to Raft and gossip: `leader` or `follower`, as scripts
-/// expect them of those that live.
+/// Returns a server's state according to Raft and gossip. Live servers are `leader` or `follower`,
+/// as scripts expect.
 fn state(server: &Server, members: &[Member]) -> &'static str {
     if server.leader {
         return "leader";
     }
-    // A machine that got another name was another member before.
+    // A renamed server appears as several members with the same ID.
     let same = members.iter().filter(|it| it.tag("id") == server.id);
     let statuses: Vec<_> = same.map(Member::status).collect();
     match statuses.first() {

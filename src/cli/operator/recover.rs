@@ -1,4 +1,4 @@
-//! `herald operator raft recover`: the way back after a majority of the servers is lost.
+//! `herald operator raft recover`: recovers a cluster after a majority of its servers is lost.
 
 use std::path::PathBuf;
 
@@ -11,17 +11,17 @@ use super::super::{Exit, block_on, flags, print};
 use crate::agent::{RecoverError, StoppedServer};
 use crate::config::raft_directory;
 
-/// Makes a cluster go on that has lost the majority of its servers for good. Works on the data
-/// directory of a stopped server. Without -keep it changes nothing, and says what this server has.
-/// With -keep=ID, that server goes on alone with what it has, once it starts; on each other server
-/// the same command puts the old log aside, so that it enters as new.
+/// Recovers a cluster that has permanently lost a majority of its servers. Operates on the data
+/// directory of a stopped server. Without -keep it changes nothing and reports this server's state.
+/// With -keep=ID, that server continues alone with its data when it next starts; on every other
+/// server the same command moves the old log aside, so that it joins as a new server.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     /// Data directory of the server, which must be stopped.
     #[arg(long, value_name = "path")]
     data_dir: Option<PathBuf>,
-    /// Id of the one server whose data count from now on. One is enough: the server with the
-    /// greatest term, and among those the greatest position, has all that the others have.
+    /// ID of the one server whose data to keep. One is enough: the server with the highest term,
+    /// and among those the highest position, has everything that the others have.
     #[arg(long, value_name = "id")]
     keep: Vec<NodeId>,
 }
@@ -40,7 +40,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Recovers as `keep` says, and returns the report or the instructions to print.
+/// Recovers according to `keep`, and returns the report or instructions to print.
 async fn recover(data_dir: PathBuf, keep: Option<NodeId>) -> Result<String, Exit> {
     let mut server = StoppedServer::open(&raft_directory(&data_dir)).await?;
     let done = match keep {

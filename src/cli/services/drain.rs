@@ -1,4 +1,4 @@
-//! `herald services drain`: takes an instance out of the answers, and waits until the servers agree.
+//! `herald services drain`: removes an instance from lookups and waits for the servers to confirm.
 
 use std::time::Duration;
 
@@ -13,25 +13,27 @@ use crate::cli::connection::Connection;
 use crate::cli::text::escape;
 use crate::cli::{Exit, block_on, flags, print};
 
-/// Exit code where the agent has the change, but not every server has confirmed it.
+/// Exit code if the agent applied the change but not every server confirmed it.
 const UNCONFIRMED: u8 = 2;
 
-/// Takes an instance of this agent out of the answers, and returns once every living server confirms that.
+/// Removes an instance of this agent from lookups, and returns once every live server has confirmed
+/// that.
 ///
-/// Run it before the instance stops. The drain lasts until -undo, or until the instance is registered again
-/// over HTTP; with the same address and port, at least for the agent's `drain_hold_time`.
-/// Exits with 2 if a server does not confirm in time; the change then still reaches it later.
+/// Run it before stopping the instance. The drain lasts until -undo, or until the instance is
+/// registered again over HTTP; with the same address and port, it lasts at least the agent's
+/// `drain_hold_time`. Exits with 2 if a server does not confirm in time; the change still reaches
+/// that server later.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
     #[command(flatten)]
     connection: Connection,
-    /// End the drain. An instance that is not drained, or not registered, is no error.
+    /// Stop the drain. An instance that is not drained, or not registered, is not an error.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     undo: bool,
-    /// Longest wait for the servers, up to 30s.
+    /// Maximum time to wait for the servers, up to 30s.
     #[arg(long, value_name = "duration", value_parser = wait, default_value = duration::format(WAIT_DEFAULT))]
     wait: Duration,
-    /// Id of the instance.
+    /// ID of the instance.
     id: String,
 }
 
@@ -43,7 +45,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
         id,
     } = flags::parse("services drain", arguments)?;
     let mut client = connection.client()?;
-    // A stop hook must not hang on an agent that does.
+    // A stop hook must not hang even if the agent does.
     client.limit = wait + Duration::from_secs(5);
     let wait = duration::format(wait);
     let path = format!(
@@ -54,7 +56,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     );
     match block_on(client.read(Method::PUT, &path, String::new()))? {
         Ok((_, report)) => tell(&report, &escape(&id), undo, &wait),
-        // A unit's first start comes before the registration.
+        // On a unit's first start, this runs before the service is registered.
         Err(error) if undo && is_unknown_service(&error) => {
             print(&format!(
                 "Service is not registered, so not drained: {}\n",
@@ -72,7 +74,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     }
 }
 
-/// Prints whether all servers have confirmed, and fails if they have not.
+/// Prints whether all servers confirmed, and fails if they did not.
 fn tell(report: &DrainReport, id: &str, undo: bool, wait: &str) -> Result<(), Exit> {
     let reason = match (report.confirmed.len(), report.unconfirmed.as_slice()) {
         (0, []) => "it knows no living server".to_owned(),
@@ -106,7 +108,8 @@ fn wait(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Whether an agent says that it has no such service. Another 404 comes from something that cannot drain.
+/// Returns whether the agent reported an unknown service. Any other 404 comes from something that
+/// does not support drains.
 fn is_unknown_service(error: &RequestError) -> bool {
     matches!(error, RequestError::Status { status, text }
         if status.as_u16() == 404 && text.starts_with("No service registered"))

@@ -1,5 +1,6 @@
-//! `herald services`: registers and deregisters services at an agent, from flags or files. Files
-//! are those that agents read, and are checked by the same rules before an agent is asked.
+//! `herald services`: registers and deregisters services with an agent, from flags or files. The
+//! files have the agent's configuration format and are validated by the same rules before the agent
+//! is contacted.
 
 mod drain;
 
@@ -27,17 +28,17 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     dispatch_below("services", about, &COMMANDS, arguments)
 }
 
-/// Adds a service described by flags, or the services described by JSON or HCL files, to an agent.
+/// Registers a service described by flags, or the services in JSON or HCL files, with an agent.
 #[derive(Debug, clap::Parser)]
 struct RegisterOptions {
     #[command(flatten)]
     connection: Connection,
     #[command(flatten)]
     read: ServerRead,
-    /// Address of the instance; default is that of the agent's node.
+    /// Address of the instance. Default: the address of the agent's node.
     #[arg(long, value_name = "address")]
     address: Option<String>,
-    /// Id of the instance; default is the name.
+    /// ID of the instance. Default: the service name.
     #[arg(long, value_name = "id")]
     id: Option<String>,
     /// Metadata; may be repeated.
@@ -52,26 +53,26 @@ struct RegisterOptions {
     /// A tag; may be repeated.
     #[arg(long, value_name = "tag")]
     tag: Vec<String>,
-    /// A further address; may be repeated.
+    /// An additional address; may be repeated.
     #[arg(long, value_name = "label=address:port")]
     tagged_address: Vec<String>,
-    /// JSON or HCL files with definitions of services.
+    /// JSON or HCL files with service definitions.
     #[arg(value_hint = clap::ValueHint::FilePath)]
     files: Vec<String>,
 }
 
-/// Removes a service by its id, or the services described by JSON or HCL files, from an agent. If the
-/// agent lacks one of them, the others are still removed, and the exit code is 1.
+/// Deregisters a service by ID, or the services in JSON or HCL files, from an agent. If the agent
+/// does not have one of them, the others are still deregistered and the exit code is 1.
 #[derive(Debug, clap::Parser)]
 struct DeregisterOptions {
     #[command(flatten)]
     connection: Connection,
     #[command(flatten)]
     read: ServerRead,
-    /// Id of the instance.
+    /// ID of the instance.
     #[arg(long, value_name = "id")]
     id: Option<String>,
-    /// JSON or HCL files with definitions of services.
+    /// JSON or HCL files with service definitions.
     #[arg(value_hint = clap::ValueHint::FilePath)]
     files: Vec<String>,
 }
@@ -116,7 +117,7 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
         let path = with_query(&path, &options.read.parameters());
         match block_on(client.put(&path, &Value::Null))? {
             Err(error) if is_unknown_service(&error) => {
-                // The advice is optional, so a failure to list the services is not reported.
+                // The hint is optional, so a failure to list the services is not reported.
                 let registered = block_on(client.get("/v1/agent/services"))?.unwrap_or_default();
                 let advice = suggest_id(&id, &registered);
                 eprintln!("This agent has no service with the id {id:?}{advice}");
@@ -131,10 +132,11 @@ fn deregister(arguments: &[String]) -> Result<(), Exit> {
     outcome
 }
 
-/// Ends the sentence about an `unknown` id. `registered` holds the agent's services by id.
+/// Returns the end of the error message for an `unknown` ID. `registered` holds the agent's
+/// services by ID.
 fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
     let ids: Vec<&str> = registered.keys().map(String::as_str).collect();
-    // The usual slip is to give the name of the service instead of the id of an instance.
+    // A common error is to give the service name instead of an instance ID.
     let named = registered.iter().find(|(_, it)| it["Service"] == unknown);
     let named = named.map(|(id, _)| id.as_str());
     match named.or_else(|| config::nearest(unknown, &ids)) {
@@ -145,8 +147,8 @@ fn suggest_id(unknown: &str, registered: &Map<String, Value>) -> String {
     }
 }
 
-/// Whether an agent says that it has no such service. A 404 with any other text comes from
-/// something that is no agent.
+/// Returns whether the agent reported an unknown service. A 404 with any other text does not come
+/// from an agent.
 fn is_unknown_service(error: &RequestError) -> bool {
     matches!(error, RequestError::Status { status, text }
         if status.as_u16() == 404 && text.starts_with("Unknown service ID"))
@@ -164,7 +166,7 @@ fn text<'a>(service: &'a Value, key: &str) -> Option<&'a str> {
     found.and_then(|(_, value)| value.as_str())
 }
 
-/// Id of a service; the name where it has none.
+/// Returns a service's ID, or its name if it has no ID.
 fn id(service: &Value) -> Option<String> {
     let id = text(service, "id").filter(|id| !id.is_empty());
     id.or_else(|| text(service, "name")).map(str::to_owned)
@@ -225,7 +227,7 @@ fn warn(file: &ServiceFile) {
     }
 }
 
-/// The services of JSON or HCL files, as the API takes them.
+/// Reads the services of JSON or HCL files, converted to the API's format.
 fn from_files(files: &[String]) -> Result<Vec<Value>> {
     let mut services = Vec::new();
     for file in files {
@@ -236,7 +238,7 @@ fn from_files(files: &[String]) -> Result<Vec<Value>> {
     Ok(services)
 }
 
-/// The ids of the services of JSON or HCL files.
+/// Reads the service IDs of JSON or HCL files.
 fn ids_from_files(files: &[String]) -> Result<Vec<String>> {
     let mut ids = Vec::new();
     for file in files {
@@ -250,8 +252,8 @@ fn ids_from_files(files: &[String]) -> Result<Vec<String>> {
     Ok(ids)
 }
 
-/// A definition in the spelling of files as the API takes it: keys without underscores (the API
-/// does not regard case), all checks in one list, `id` of a check as `checkid`.
+/// Converts a definition from the file format to the API's: keys lose their underscores (the API
+/// ignores case), all checks go into one list, and a check's `id` becomes `checkid`.
 fn for_api(service: Value) -> Value {
     let Value::Object(members) = service else {
         return service;
@@ -271,7 +273,7 @@ fn for_api(service: Value) -> Value {
                 translated.insert(key, value);
                 continue;
             }
-            // The reader of files has made an object of a list of one.
+            // The file reader unwrapped a single-element list, so restore it.
             "ports" if value.is_object() => {
                 translated.insert(key, Value::Array(vec![value]));
                 continue;
@@ -286,6 +288,7 @@ fn for_api(service: Value) -> Value {
             value => into.push(check_for_api(value)),
         }
     }
+    // `checks` is numbered before `check`, as in the agent.
     checks.append(&mut last);
     if !checks.is_empty() {
         translated.insert("checks".to_owned(), Value::Array(checks));
@@ -293,7 +296,7 @@ fn for_api(service: Value) -> Value {
     Value::Object(translated)
 }
 
-/// A value alone, for which files may have a list of one.
+/// Unwraps a single-element list, which files may use for a scalar.
 fn single(value: Value) -> Value {
     match value {
         Value::Array(mut items) if items.len() == 1 => items.remove(0),
@@ -301,7 +304,7 @@ fn single(value: Value) -> Value {
     }
 }
 
-/// Weights of which the API takes a missing one for 0, and files for 1.
+/// Fills in missing weights, which default to 1 in files but to 0 in the API.
 fn weights_for_api(weights: Value) -> Value {
     let Value::Object(members) = weights else {
         return weights;

@@ -1,12 +1,10 @@
-//! Reads the configuration language of `.hcl` files: the first version of HCL, as Consul's users
-//! write it, into the same tree as JSON.
+//! Parses HCL version 1, as Consul's users write it, into the same tree as JSON.
 //!
-//! Blocks and assigned objects are the same. A block that is repeated adds to the first, member by
-//! member; lists add up, and so do repeated `service`, `services`, `check` and `checks`, of which a
-//! label is the name. Of any other key that is repeated the last value counts.
-//! Labels of other blocks are keys of the objects within. Items may stand
-//! on one line, with or without commas. `${…}` is left as it is. A text that begins with `{` is
-//! JSON.
+//! Blocks and assigned objects are equivalent. A repeated block merges into the first, member by
+//! member. Lists are concatenated, and so are repeated `service`, `services`, `check` and `checks`
+//! blocks, whose label is their name. For any other repeated key the last value wins. Labels of
+//! other blocks become keys of nested objects. Items may share a line, with or without commas.
+//! `${…}` is left as it is. Input that starts with `{` is parsed as JSON.
 
 mod scan;
 
@@ -17,15 +15,15 @@ use scan::{Scanner, Token};
 use herald_base::document::merge::is_listed;
 use herald_base::document::{DEPTH_MAX, Entry, Node, Place, Problem, Value};
 
-/// Reads a whole text.
+/// Parses a whole document.
 ///
 /// # Errors
-/// The first mistake, with its line.
+/// Returns the first syntax error, with its line.
 pub(super) fn parse(source: &str, text: &str) -> Result<Node, Problem> {
     if text.trim_start().starts_with('{') {
         return Node::parse(source, text);
     }
-    // Where lines end in a carriage return as well, no value has it.
+    // Normalise CRLF line endings, so that no value contains the carriage return.
     let text = &text.replace("\r\n", "\n");
     let mut parser = Parser {
         source: source.into(),
@@ -40,7 +38,7 @@ pub(super) fn parse(source: &str, text: &str) -> Result<Node, Problem> {
 struct Parser<'a> {
     source: Arc<str>,
     scanner: Scanner<'a>,
-    /// A token that was looked at and not taken, with its line.
+    /// A token that was peeked but not consumed, with its line.
     next: Option<(Token, usize)>,
 }
 
@@ -61,7 +59,7 @@ impl Parser<'_> {
         scanned.map_err(|(line, message)| self.problem(line, message))
     }
 
-    /// Takes the next token if it is `wanted`.
+    /// Consumes the next token if it equals `expected`.
     fn take_if(&mut self, wanted: &Token) -> Result<bool, Problem> {
         let next = self.take()?;
         let found = next.0 == *wanted;
@@ -71,7 +69,7 @@ impl Parser<'_> {
         Ok(found)
     }
 
-    /// The members of an object up to `end`, which is taken.
+    /// Parses the members of an object, up to and including `end`.
     fn items(&mut self, end: &Token, depth: usize) -> Result<Vec<Entry>, Problem> {
         let mut entries = Vec::new();
         while !self.take_if(end)? {
@@ -82,7 +80,7 @@ impl Parser<'_> {
         Ok(entries)
     }
 
-    /// One member: a key and a value, or a block with its labels.
+    /// Parses one member: an assignment, or a block with its labels.
     fn item(&mut self, depth: usize) -> Result<Entry, Problem> {
         let (key, line) = match self.take()? {
             (Token::Word(key) | Token::Text(key), line) => (key, line),
@@ -116,7 +114,7 @@ impl Parser<'_> {
         line: usize,
         depth: usize,
     ) -> Result<Entry, Problem> {
-        // Each label is a level of its own.
+        // Each label adds a nesting level.
         self.validate_depth(line, depth.saturating_add(labels.len()))?;
         let entries = self.items(&Token::Close, depth + labels.len());
         let mut node = Node {
@@ -133,7 +131,7 @@ impl Parser<'_> {
         Ok(self.entry(key, line, node))
     }
 
-    /// Gives a block the name that its label says.
+    /// Sets a block's `name` from its label. Fails if the block has a different name.
     fn name(&self, node: &mut Node, name: &str, line: usize) -> Result<(), Problem> {
         let Value::Object(entries) = &mut node.value else {
             return Ok(());
@@ -217,7 +215,7 @@ impl Parser<'_> {
     }
 }
 
-/// Adds a member to an object that may have one of this key.
+/// Adds a member to an object, merging it with an existing member of the same key.
 fn add(entries: &mut Vec<Entry>, other: Entry) {
     let Some(entry) = entries.iter_mut().find(|entry| entry.key == other.key) else {
         entries.push(other);

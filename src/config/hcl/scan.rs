@@ -1,4 +1,4 @@
-//! Splits a text into tokens, and counts its lines.
+//! The HCL tokenizer, which also tracks line numbers.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use herald_base::document::merge;
 pub(super) enum Token {
     /// A key, `true` or `false`.
     Word(String),
-    /// What stood in quotes or in a heredoc.
+    /// A quoted string or heredoc.
     Text(String),
     Number(Number),
     Assign,
@@ -40,13 +40,13 @@ impl fmt::Display for Token {
     }
 }
 
-/// A mistake and its line.
+/// A line number and an error message.
 type Mistake = (usize, String);
 
-/// Reads tokens one after the other.
+/// Produces the tokens of a document in order.
 pub(super) struct Scanner<'a> {
     rest: &'a str,
-    /// From 1.
+    /// The current line, starting at 1.
     line: usize,
 }
 
@@ -58,7 +58,8 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The next token and the line where it begins; at the end, [`Token::End`] again and again.
+    /// Returns the next token and the line it starts on. Keeps returning [`Token::End`] at the end
+    /// of input.
     pub(super) fn token(&mut self) -> Result<(Token, usize), Mistake> {
         self.skip()?;
         let line = self.line;
@@ -114,7 +115,7 @@ impl<'a> Scanner<'a> {
         taken
     }
 
-    /// Skips blanks and comments.
+    /// Skips whitespace and comments.
     fn skip(&mut self) -> Result<(), Mistake> {
         loop {
             self.take_while(char::is_whitespace);
@@ -122,7 +123,7 @@ impl<'a> Scanner<'a> {
                 self.take_while(|letter| letter != '\n');
             } else if self.rest.starts_with("/*") {
                 let line = self.line;
-                // The star that begins it does not end it: `/*/` is only the beginning.
+                // The opening star cannot also close the comment: `/*/` only opens one.
                 let inner = self.rest.get(2..).and_then(|inner| inner.find("*/"));
                 let inner =
                     inner.ok_or_else(|| (line, "the comment /* does not end".to_owned()))?;
@@ -135,7 +136,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// What stands up to the closing quote.
+    /// Scans a string up to its closing quote.
     fn quoted(&mut self, line: usize) -> Result<String, Mistake> {
         let mut text = String::new();
         loop {
@@ -156,7 +157,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Everything between `{` and the `}` that belongs to it, as it is, quotes too.
+    /// Copies everything from `{` to its matching `}` verbatim, including quotes.
     fn interpolation(&mut self, text: &mut String, line: usize) -> Result<(), Mistake> {
         let mut depth = 0_usize;
         while let Some(letter) = self.next() {
@@ -195,13 +196,13 @@ impl<'a> Scanner<'a> {
         };
         let found = self.digits(digits);
         let all = format!("{}{found}", String::from_iter(letter));
-        // What `\x` and octal digits give is one octet: beyond ASCII that is no character.
+        // `\x` and octal escapes denote a single byte, which is a character only if it is ASCII.
         code(&found, digits, radix)
             .filter(|letter| digits > 2 || letter.is_ascii())
             .ok_or_else(|| bad_escape(line, &all))
     }
 
-    /// Up to `count` hexadecimal digits.
+    /// Consumes up to `count` hex digits.
     fn digits(&mut self, count: usize) -> String {
         let digits = self.rest.chars().take(count);
         let digits: String = digits.take_while(char::is_ascii_hexdigit).collect();
@@ -209,8 +210,8 @@ impl<'a> Scanner<'a> {
         digits
     }
 
-    /// `<<MARK` and the lines up to one that is `MARK`; `<<-MARK` takes away the indentation of the
-    /// last line where all others have it, too.
+    /// Scans a heredoc, from `<<MARK` to a line that is `MARK`. `<<-MARK` strips the closing line's
+    /// indentation if all other lines share it.
     fn heredoc(&mut self, line: usize) -> Result<String, Mistake> {
         let begin = self.take_while(|letter| letter != '\n');
         self.next();
@@ -227,7 +228,7 @@ impl<'a> Scanner<'a> {
         let mut lines = Vec::new();
         while !self.rest.is_empty() {
             let found = self.take_while(|letter| letter != '\n');
-            // The line feed after the mark is left: it may end the item.
+            // Leave the newline after the marker unconsumed: it may end the item.
             if found.trim() == mark {
                 let margin = found.get(..found.len() - found.trim_start().len());
                 return Ok(joined(&lines, margin.filter(|_| indented)));
@@ -272,7 +273,7 @@ fn bad_escape(line: usize, text: &str) -> Mistake {
     (line, format!("\\{} is no escape", text.escape_debug()))
 }
 
-/// The character with this code, if there are all `count` digits.
+/// Converts an escape's digits to a character, if all `count` digits are present.
 fn code(digits: &str, count: usize, radix: u32) -> Option<char> {
     let code = u32::from_str_radix(digits, radix).ok();
     let code = code.filter(|_| digits.len() == count)?;

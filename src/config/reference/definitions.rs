@@ -1,7 +1,7 @@
-//! Says what the fields of service, check and watch definitions mean.
+//! Descriptions of the fields of service, check and watch definitions.
 //!
-//! Names and ranges come from their readers. A field without a meaning fails the test, and
-//! so does a meaning without a field.
+//! Names and ranges come from the readers. The test fails on a field without a description, and on
+//! a description without a field.
 
 use itertools::Itertools as _;
 
@@ -10,7 +10,7 @@ use herald_base::document::shape::Shape;
 
 use super::{flatten, values};
 
-/// Fields of a service, one a line.
+/// The fields of a service, one per line.
 pub(super) const SERVICE: &str = "\
 name: Name under which clients look the service up. Required.
 id: Id of this instance on its node. Default: the name.
@@ -29,7 +29,7 @@ locality: Has no effect in a file.
 socket_path: Has no effect in a file.
 token: Has no effect.";
 
-/// Fields of a check, one a line.
+/// The fields of a check, one per line.
 pub(super) const CHECK: &str = "\
 name: Name of the check. A check outside a service needs a name or an id.
 id: Id of the check on its node. Default: the name; within a service `service:<id>`, numbered if there are several.
@@ -68,7 +68,7 @@ alias_service: Makes an alias check, which is as healthy as this instance.
 alias_node: Node of `alias_service`. Without that, the check is as healthy as this node.
 token: Has no effect.";
 
-/// Fields of a watch, one a line.
+/// The fields of a watch, one per line.
 pub(super) const WATCH: &str = "\
 type: What to watch: `key`, `keyprefix`, `services`, `service`, `nodes`, `checks` or `event`. Required.
 key: Key to watch. The type `key` needs it.
@@ -91,7 +91,7 @@ http_handler_config.timeout: Longest time for the request. Default: 10 s.
 http_handler_config.tls_skip_verify: Accepts any certificate.
 token: Has no effect.";
 
-/// Writes the table of the fields in a list of definitions, in the order of `meanings`.
+/// Renders the field table for a list of definitions, in the order of `descriptions`.
 pub(super) fn fields(list: &Shape, meanings: &str) -> String {
     let Shape::List(definition) = list else {
         panic!("{list:?} is no list of definitions");

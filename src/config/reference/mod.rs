@@ -1,7 +1,7 @@
 //! Generates the tables of `docs/configuration.md`.
 //!
-//! The reader of configurations reveals which keys it takes, with their ranges. The `keys!` blocks give
-//! meaning, default and reload.
+//! The configuration reader reports which settings it accepts, and their ranges. The `keys!` blocks
+//! supply descriptions, defaults and reloadability.
 
 mod definitions;
 
@@ -20,12 +20,12 @@ use herald_types::duration::{self, Span};
 use super::identity::{Host, Identity};
 use super::{Config, assemble};
 
-/// Shapes by the path of their key, such as `ports.dns`.
+/// Value shapes by setting path, such as `ports.dns`.
 type Shapes = BTreeMap<String, Shape>;
-/// Flags by the key that they stand for.
+/// Flag names by the setting they correspond to.
 type FlagNames = BTreeMap<&'static str, &'static str>;
 
-/// Fails unless the page is current and names every key that the agent takes.
+/// Asserts that the page is up to date and mentions every setting that the agent accepts.
 pub(crate) fn assert_current(flags: &FlagNames) {
     let keys = flatten("", &Shape::of(|node| assemble::read(&node)));
     let (service, check) = (&keys["service"], &keys["check"]);
@@ -49,7 +49,7 @@ pub(crate) fn assert_current(flags: &FlagNames) {
     }
 }
 
-/// Lists the keys of an object and of the objects in it, each after `prefix`.
+/// Lists the settings of an object and its nested objects, each prefixed with `prefix`.
 fn flatten(prefix: &str, shape: &Shape) -> Shapes {
     let Shape::Object(fields) = shape else {
         return [(prefix.trim_end_matches('.').to_owned(), shape.clone())].into();
@@ -61,13 +61,13 @@ fn flatten(prefix: &str, shape: &Shape) -> Shapes {
     below.collect()
 }
 
-/// Names the keys that have the shape `wanted`.
+/// Lists the settings that have the shape `wanted`.
 fn names(keys: &Shapes, wanted: &Shape) -> String {
     let found = keys.iter().filter(|(_, shape)| *shape == wanted);
     found.map(|(key, _)| format!("`{key}`")).join(",\n")
 }
 
-/// Describes the keys of an agent that has all parts, each at its defaults.
+/// Describes the settings of an agent with every component enabled and at its defaults.
 fn descriptions() -> Vec<Description> {
     let host = Host {
         node: "node".parse().ok(),
@@ -87,12 +87,13 @@ fn descriptions() -> Vec<Description> {
     [host.describe(), log.describe(), config.describe()].concat()
 }
 
-/// Writes a table for the keys at the top, and one for each section.
+/// Renders one table for the top-level settings and one per section.
 fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
     let mut sections = BTreeMap::<_, Vec<_>>::new();
     for (names, found) in descriptions().into_iter().into_group_map_by(|it| it.names) {
         let names = names.split('|').collect_vec();
-        // Both pools describe a key `lan|wan`, and each gets its own name. Other keys keep all names.
+        // A `lan|wan` setting is described once per pool, and each gets its own row. Other settings
+        // list all their names in one row.
         for (names, key) in names.chunks(names.len() / found.len()).zip(&found) {
             let section = names[0].split_once('.').map(|(section, _)| section);
             let rows = sections.entry(section).or_default();
@@ -134,7 +135,7 @@ fn row(names: &[&str], key: &Description, keys: &Shapes, flags: &FlagNames) -> [
     ]
 }
 
-/// Says in words which values a key takes.
+/// Describes in words which values a setting accepts.
 fn values(shape: &Shape) -> String {
     match shape {
         Shape::Scalar(kind) => kind
@@ -148,7 +149,7 @@ fn values(shape: &Shape) -> String {
     }
 }
 
-/// Turns the `Debug` text of a field into what an operator would write.
+/// Converts a field's `Debug` output into the value an operator would write.
 fn default(debug: &str, values: &str) -> String {
     // `Some(8500)` is 8500, and `Datacenter("dc1")` is dc1.
     let inner = debug.rsplit('(').next().unwrap_or(debug);

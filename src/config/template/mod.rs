@@ -1,6 +1,6 @@
-//! Addresses that are chosen from this machine's interfaces when the configuration is read, as in
-//! `{{ GetInterfaceIP "eth0" }}`: the subset of the go-sockaddr templates in common use. A part
-//! that is not supported is named.
+//! Address templates such as `{{ GetInterfaceIP "eth0" }}`, evaluated against this machine's
+//! interfaces when the configuration is read. Supports the commonly used subset of go-sockaddr;
+//! errors name any unsupported construct.
 
 use std::cmp::Ordering;
 
@@ -10,13 +10,13 @@ use herald_types::Pattern;
 
 use super::interfaces::{Interface, networks_of, parse_network};
 
-/// Longest template, in octets.
+/// Maximum length of a template, in bytes.
 const OCTETS_MAX: usize = 4_096;
 
-/// Replaces every `{{ … }}` in `text` by what it chooses among `interfaces`, which may be nothing.
+/// Replaces every `{{ … }}` in `text` with what it selects from `interfaces`, which may be nothing.
 ///
 /// # Errors
-/// What is wrong, with the part that is.
+/// Returns a message that names the invalid part.
 pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, String> {
     if text.len() > OCTETS_MAX {
         let octets = text.len();
@@ -40,7 +40,7 @@ pub(super) fn expand(text: &str, interfaces: &[Interface]) -> Result<String, Str
     Ok(expanded)
 }
 
-/// What a part of a template passes on.
+/// The value that one pipeline stage passes to the next.
 enum PipeValue {
     Interfaces(Vec<Interface>),
     Text(String),
@@ -70,7 +70,7 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> 
     }
 }
 
-/// A word of a template.
+/// A token of a template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Word {
     Name(String),
@@ -86,7 +86,7 @@ impl std::fmt::Display for Word {
     }
 }
 
-/// The words of a template, split at `|`.
+/// Tokenizes a template and splits it into pipeline stages at `|`.
 fn stages(template: &str) -> Result<Vec<Vec<Word>>, String> {
     let mut stages = vec![Vec::new()];
     let mut letters = template.trim_matches('-').chars().peekable();
@@ -136,7 +136,7 @@ fn quoted(letters: &mut impl Iterator<Item = char>, quote: char) -> Result<Strin
     Err(format!("{text:?} has no closing quote"))
 }
 
-/// What a template begins with.
+/// Evaluates the first stage of a pipeline.
 fn source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<PipeValue, String> {
     let interfaces = |found| Ok(PipeValue::Interfaces(found));
     match (name, arguments) {
@@ -162,7 +162,7 @@ fn source(name: &str, arguments: &[Word], all: &[Interface]) -> Result<PipeValue
     }
 }
 
-/// What a template goes on with.
+/// Evaluates a later stage of a pipeline.
 fn stage(name: &str, arguments: &[Word], mut found: Vec<Interface>) -> Result<PipeValue, String> {
     match (name, arguments) {
         ("include", [Word::Text(by), Word::Text(value)]) => {
@@ -198,8 +198,8 @@ fn number(text: &str) -> Result<usize, String> {
     text.parse().map_err(|_| format!("{text} is not a count"))
 }
 
-/// Addresses that others can reach, private or public ones: those of the default route first, then
-/// IPv4 before IPv6, then the larger network.
+/// Returns the private or public addresses that others can reach, ordered by default route first,
+/// then IPv4 before IPv6, then larger network.
 fn usable(all: &[Interface], private: bool) -> Vec<Interface> {
     let fits = |own: &&Interface| {
         own.has(InterfaceFlags::IFF_UP) && own.is_forwardable() && own.is_private() == private
@@ -212,7 +212,8 @@ fn usable(all: &[Interface], private: bool) -> Vec<Interface> {
     found
 }
 
-/// Addresses of the interfaces whose names match: IPv4 before IPv6, then the larger network.
+/// Returns the addresses of interfaces whose name matches, ordered by IPv4 before IPv6, then larger
+/// network.
 fn of_interface(all: &[Interface], pattern: &str) -> Result<Vec<Interface>, String> {
     let pattern = expression(pattern)?;
     let fits = |own: &&Interface| pattern.is_match(&own.name);
@@ -317,7 +318,7 @@ fn expression(pattern: &str) -> Result<Pattern, String> {
     Pattern::new(pattern).map_err(|_| format!("{pattern:?} is not a regular expression"))
 }
 
-/// Sorts by several keys, the first counting most; `-` before one turns it round.
+/// Sorts by several keys, most significant first. A leading `-` reverses a key.
 fn sort(found: &mut [Interface], keys: &str) -> Result<(), String> {
     type Compare = fn(&Interface, &Interface) -> Ordering;
     let mut order: Vec<(bool, Compare)> = Vec::new();

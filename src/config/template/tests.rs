@@ -46,7 +46,7 @@ fn templates_in_common_use_choose_an_address() {
         ("{{ GetInterfaceIP \"eth1\" }}", "10.1.2.3"),
         ("{{GetInterfaceIP `eth0`}}", "8.8.4.4"),
         ("{{ GetPublicIP }}", "8.8.4.4"),
-        // Nothing private on the default route: the largest network comes first.
+        // The default route has no private address, so the largest network wins.
         ("{{ GetPrivateIP }}", "10.1.2.3"),
         (
             "{{ GetPrivateInterfaces | include \"network\" \"10.0.0.0/8\" | attr \"address\" }}",
@@ -97,7 +97,7 @@ fn templates_in_common_use_choose_an_address() {
     }
 }
 
-/// Templates, and what each is refused with.
+/// Invalid templates, each with part of its error message.
 const REFUSED: &[(&str, &str)] = &[
     ("{{ GetNothing }}", "GetNothing is not supported here"),
     (

@@ -1,11 +1,11 @@
-//! Services and checks in files.
+//! Tests of service and check definitions in files.
 
 use herald_local::{CHECK_FIELDS, Mechanism};
 use herald_types::Status;
 
 use super::*;
 
-/// The definitions of one file.
+/// Loads the definitions of one file.
 fn defined(text: &str) -> herald_local::FileDefinitions {
     read(text).unwrap().definitions
 }
@@ -49,7 +49,7 @@ fn every_field_of_a_check_is_taken_with_and_without_underscores() {
         |name: &str| name.replace('_', "").to_uppercase(),
     ] {
         let fields = CHECK_FIELDS.iter();
-        // The two names of the program's arguments are one key in files.
+        // In files, `args` and `script_args` are the same key.
         let fields = fields.filter(|(name, _)| *name != "script_args");
         let fields = fields.map(|(name, value)| format!("\"{}\":{value}", spell(name)));
         let fields = fields.collect::<Vec<_>>().join(",");
@@ -116,7 +116,7 @@ fn every_key_of_a_service_reaches_its_definition() {
     assert_eq!((service.weights.passing, service.weights.warning), (5, 2));
     assert!(service.enable_tag_override);
     assert_eq!(service.tagged_addresses.as_ref().unwrap()["wan"].port, 8080);
-    // The list comes first in numbering, as over HTTP.
+    // `checks` is numbered before `check`, as over HTTP.
     let checks = &definitions.services[0].definition.checks;
     assert!(matches!(checks[0].mechanism, Mechanism::Tcp { .. }));
     assert!(matches!(checks[1].mechanism, Mechanism::Ttl(_)));

@@ -1,18 +1,18 @@
-//! The language of `.hcl` files.
+//! Tests of the HCL parser.
 
 use serde_json::json;
 
 use super::super::hcl::parse;
 use super::*;
 
-/// What a text says, as JSON.
+/// Parses HCL and converts it to JSON.
 fn read_hcl(text: &str) -> Result<serde_json::Value, String> {
     parse("c.hcl", text)
         .map(|node| node.to_json())
         .map_err(|problem| problem.to_string())
 }
 
-/// Says that `text` is refused with `complaint`.
+/// Asserts that `text` is rejected with the error `expected`.
 fn refuses(text: &str, complaint: &str) {
     assert_eq!(read_hcl(text).unwrap_err(), complaint, "{text}");
 }
@@ -126,7 +126,7 @@ fn heredocs_keep_their_lines() {
             "a = <<-EOF\n    one\n      two\n    EOF\nb = 1",
             "one\n  two\n",
         ),
-        // A line that is less indented than the last keeps all as they are.
+        // If a line is indented less than the closing marker, no indentation is stripped.
         (
             "a = <<-EOF\n  one\n    two\n    EOF\nb = 1",
             "  one\n    two\n",
@@ -375,7 +375,7 @@ mod arbitrary {
         }
     }
 
-    /// The value with objects for lists of one object, as it is read below a key.
+    /// Unwraps lists of one object, as the parser does for the value of a key.
     fn unwrapped(value: serde_json::Value) -> serde_json::Value {
         match value {
             serde_json::Value::Array(mut items) if items.len() == 1 && items[0].is_object() => {
@@ -386,7 +386,7 @@ mod arbitrary {
         }
     }
 
-    /// In a list only what stands below keys is unwrapped.
+    /// Inside a list, only the values of keys are unwrapped.
     fn within_list(value: serde_json::Value) -> serde_json::Value {
         match value {
             serde_json::Value::Array(items) => items.into_iter().map(within_list).collect(),
@@ -402,7 +402,7 @@ mod arbitrary {
         let leaf = prop_oneof![
             any::<bool>().prop_map(serde_json::Value::from),
             any::<i64>().prop_map(serde_json::Value::from),
-            // Without what JSON escapes in a way of its own, and without "${".
+            // Excludes characters that JSON escapes differently, and "${".
             "[a-zA-Z0-9 #/*=<>\\[\\]~é😀-]{0,20}".prop_map(serde_json::Value::from),
         ];
         leaf.prop_recursive(4, 32, 6, |inner| {

@@ -1,8 +1,8 @@
-//! Keys and flags about the pools.
+//! Tests of gossip settings and flags.
 
 use super::*;
 
-/// 16 octets.
+/// A 16-byte key.
 const KEY: &str = "MDEyMzQ1Njc4OWFiY2RlZg==";
 
 #[test]
@@ -113,7 +113,7 @@ fn pools_are_timed_as_the_reference_times_them() {
     );
 }
 
-/// Each mistake, in a file, gets its complaint.
+/// Asserts that each invalid setting in a file produces its error message.
 #[track_caller]
 fn name_each(mistakes: &[(&str, &str)]) {
     for (keys, expected) in mistakes {
@@ -248,7 +248,7 @@ fn the_id_of_a_node_is_kept_for_the_next_start() {
     let first = read(&text).unwrap().identity;
     first.keep_node_id().unwrap();
     assert_eq!(read(&text).unwrap().identity.node_id, first.node_id);
-    // An id that is given is kept in its place.
+    // An explicit ID replaces the saved one.
     let mut second = read(&text).unwrap().identity;
     second.node_id = NodeId::random();
     second.keep_node_id().unwrap();

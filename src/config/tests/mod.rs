@@ -1,6 +1,6 @@
-//! Files, flags and their mistakes, as a whole configuration.
+//! Tests of whole configurations: files, flags and their errors.
 //!
-//! Long, since each complaint is shown beside the text that earns it.
+//! Long, since each error message is listed next to the input that causes it.
 
 use std::fs;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use herald_types::NodeId;
 
 use super::*;
 
-/// A directory that goes with the test.
+/// A temporary directory that is removed on drop.
 struct Directory(PathBuf);
 
 impl Directory {
@@ -382,7 +382,7 @@ fn of_a_key_that_is_given_twice_the_last_value_counts_with_a_warning() {
             "c.json:5: services.item 1.name: is given twice, first in line 5: the last one counts",
         ]
     );
-    // The reference does not take two spellings beside each other, either.
+    // Consul also rejects two spellings of a key in the same object.
     assert_eq!(
         complaint("{\"ui\": true,\n \"UI\": false}"),
         "c.json:2: UI: is given twice, first as \"ui\""
@@ -406,7 +406,7 @@ fn a_list_of_one_stands_for_its_member() {
     let service = &config.definitions.services[0].definition;
     assert_eq!(service.service.weights.passing, 3);
     assert_eq!(service.checks.len(), 1);
-    // Also where another file adds to it.
+    // This also holds when another file is merged in.
     let directory = Directory::new();
     directory.write("a.json", r#"{"ports": [{"dns": 1}]}"#);
     directory.write("b.json", r#"{"ports": [{"http": 2}]}"#);
@@ -563,7 +563,7 @@ fn the_key_of_gossip_may_stand_in_a_file_of_its_own() {
     );
 }
 
-/// Sets who may do what with a file.
+/// Sets a file's permission bits.
 fn set_mode(path: &Path, mode: u32) {
     use std::os::unix::fs::PermissionsExt as _;
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
@@ -620,10 +620,10 @@ fn dangerous_set_ups_are_warned_of_and_ordinary_ones_are_not() {
     ] {
         assert_eq!(warnings(&text, 0o640), [""; 0], "{text}");
     }
-    // A file that nobody else can come to is not open, whatever its own mode.
+    // A file in a private directory is not exposed, whatever its own mode.
     set_mode(&directory.0, 0o700);
     assert_eq!(warnings(r#"{"encrypt": "KEY"}"#, 0o644), [""; 0]);
-    // On the command line, every user sees it.
+    // Every user can see a key on the command line.
     let text = SettingValue::Text("cg8StVXbQJ0gPvMd9o7yrg==".to_owned());
     let config = load(&[], vec![flag("encrypt", "encrypt", text)]).unwrap();
     assert!(config.warnings[0].contains("is on the command line"));
@@ -679,8 +679,7 @@ fn mistakes_in_telemetry_are_named() {
 
 #[test]
 fn every_key_of_the_reference_is_known() {
-    // What an operator may have in a file: accepted, or refused because the feature is missing,
-    // but never called unknown.
+    // Each Consul setting is accepted or rejected as unsupported, but never reported as unknown.
     for key in "addresses advertise_addr advertise_addr_wan alt_domain autopilot bind_addr bootstrap \
         bootstrap_expect check checks check_output_max_size check_update_interval client_addr \
         data_dir datacenter default_query_time disable_anonymous_signature disable_coordinates \
@@ -752,7 +751,8 @@ fn flags_win_over_files_and_are_named_in_complaints() {
             SettingValue::Pair("b.c".into(), "2".into()),
         ),
     ];
-    // `b.c` is no metadata key, which shows that the dot is not taken for a path.
+    // `b.c` is rejected as a metadata key, which shows that the dot is not treated as a path
+    // separator.
     let error = load(&[&file], settings).unwrap_err().to_string();
     assert!(error.contains("b.c"), "{error}");
     let port = flag("dns-port", "ports.dns", SettingValue::Number(70_000));
@@ -813,7 +813,7 @@ mod arbitrary {
     use super::super::assemble;
     use herald_base::document::Node;
 
-    /// Keys that exist, so that values get past the first check.
+    /// Real setting names, so that values get past the unknown-key check.
     const KEYS: [&str; 12] = [
         "ports",
         "dns_config",

@@ -1,11 +1,11 @@
-//! How a server is told to found a cluster, and how it takes part in one.
+//! Tests of bootstrap, Raft and autopilot settings.
 
 use herald_leader::Autopilot;
 use herald_raft::Compaction;
 
 use super::*;
 
-/// Loads one file of a server outside development mode.
+/// Loads one server configuration file outside development mode.
 fn server(text: &str) -> Result<Config, String> {
     let directory = Directory::new();
     let file = directory.write("c.json", text);

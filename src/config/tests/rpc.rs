@@ -1,10 +1,10 @@
-//! Keys about the agent RPC and its TLS.
+//! Tests of RPC and TLS settings.
 
 use rcgen::{CertificateParams, KeyPair};
 
 use super::*;
 
-/// A directory with a certificate that is also its own authority.
+/// Creates a directory with a self-signed certificate and its key.
 fn certificates() -> Directory {
     let directory = Directory::new();
     let key = KeyPair::generate().unwrap();
@@ -15,7 +15,7 @@ fn certificates() -> Directory {
     directory
 }
 
-/// Reads JSON with `D` in the place of `directory`.
+/// Loads JSON in which `D/` stands for `directory`.
 fn read_in(directory: &Directory, text: &str) -> Result<Config, String> {
     read(&text.replace("D/", &format!("{}/", directory.0.display())))
 }
@@ -204,7 +204,7 @@ fn files_of_certificates_that_cannot_be_used_are_named() {
 fn certificates_and_the_patience_of_the_agent_rpc_take_a_restart_to_change() {
     let directory = certificates();
     let before = read("{}").unwrap().written;
-    // The bounds of connections do not.
+    // Connection limits are reloadable.
     let text = r#"{"limits": {"rpc_max_conns_per_client": 7, "http_max_conns_per_client": 7,
             "rpc_handshake_timeout": "1s"},
         "tls": {"defaults": {"cert_file": "D/c.pem", "key_file": "D/k.pem"}}}"#;

@@ -1,4 +1,5 @@
-//! Packets and streams that real agents wrote, and hostile ones, against the codec of gossip.
+//! Tests the gossip codec against packets and streams captured from real agents, and against
+//! hostile ones.
 
 mod tree;
 
@@ -25,7 +26,7 @@ const FILES: [&str; 7] = [
     "wan",
 ];
 
-/// Has no effect although its tree can be drawn: a checksum is understood around a packet only.
+/// Vectors that have a decoded tree but no effect: a checksum is only valid around a whole packet.
 const WITHOUT_EFFECT: [&str; 1] = ["constructed/crc-inside-compound"];
 
 struct Vector {
@@ -75,7 +76,8 @@ impl Vector {
         Assembler::new(self.settings(), self.keyring.as_ref())
     }
 
-    /// The messages of the packet as trees, and each as it is written again.
+    /// Decodes a packet, and returns the outcome, each message as a tree, and each message
+    /// re-encoded.
     fn open(&self, octets: &[u8]) -> (Result<(), DropReason>, Vec<Value>, Vec<Vec<u8>>) {
         let (mut trees, mut written) = (Vec::new(), Vec::new());
         let outcome = self.codec().open(octets, &mut |message: Message<'_>| {
@@ -87,7 +89,7 @@ impl Vector {
         (outcome, trees, written)
     }
 
-    /// The plain content of the stream, which arrives in pieces of `piece` octets.
+    /// Feeds a stream to the assembler in chunks of `piece` bytes, and returns its plaintext.
     fn assemble(&self, octets: &[u8], piece: usize) -> Result<Vec<u8>, DropReason> {
         let mut assembler = self.assembler();
         for piece in octets.chunks(piece) {
@@ -116,7 +118,7 @@ fn accepted(is_stream: bool) -> impl Iterator<Item = Vector> {
     vectors().into_iter().filter(matches)
 }
 
-/// The messages of a tree without the layers around them; what the codec skips is left out.
+/// Returns the messages of a tree without their enclosing layers, omitting what the codec skips.
 fn flatten(tree: &Value) -> Vec<Value> {
     if let Some(parts) = tree["parts"].as_array() {
         return parts.iter().flat_map(flatten).collect();
@@ -134,7 +136,7 @@ fn normalise(tree: &Value) -> Value {
     let is_ack = object["name"] == "ackResp";
     if let Some(body) = object.get_mut("body") {
         let body = body.as_object_mut().unwrap();
-        body.remove("Extra"); // a field that nobody knows
+        body.remove("Extra"); // an unknown field
         if !body.contains_key("SourcePort") {
             body.remove("SourceAddr"); // nothing can be sent to an address without a port
         }
@@ -142,7 +144,7 @@ fn normalise(tree: &Value) -> Value {
             body["Payload"] = Value::Null;
         }
         if let Some(meta) = body.get_mut("Meta") {
-            meta.as_object_mut().unwrap().remove("bad"); // the reason of another decoder
+            meta.as_object_mut().unwrap().remove("bad"); // another decoder's error message
         }
     }
     tree
@@ -159,7 +161,7 @@ fn holds_in(tree: Option<&Value>, name: &str) -> bool {
     tree.is_some_and(|tree| holds(tree, name))
 }
 
-/// Whether each map of the memberlist messages was written with its keys in order.
+/// Returns whether every map in the memberlist messages was encoded with sorted keys.
 fn is_sorted(tree: &Value) -> bool {
     match tree {
         Value::Object(fields) => fields.iter().all(|(name, value)| match name.as_str() {
@@ -252,7 +254,7 @@ fn packets_with_their_keys_in_order_are_written_as_they_were() {
         } else {
             payload.clone_from(&written[0]);
         }
-        // As it was before it was encrypted, which has a random part.
+        // Compare the plaintext, since encryption uses a random nonce.
         let settings = vector.settings();
         let mut plain = Vec::new();
         Codec::new(settings, Arc::default()).seal(&payload, holds(message, "hasCrc"), &mut plain);
@@ -260,7 +262,7 @@ fn packets_with_their_keys_in_order_are_written_as_they_were() {
             .as_str()
             .map_or_else(|| vector.octets.clone(), hex);
         assert_eq!(plain, expected, "{}", vector.id);
-        // And encrypted it is read back as the same.
+        // The encrypted packet decodes to the same messages.
         let mut sealed = Vec::new();
         vector.codec().seal(&payload, true, &mut sealed);
         assert_eq!(
@@ -285,7 +287,7 @@ fn captured_streams_are_written_as_they_were() {
             assert_eq!(written, plain, "{}", vector.id);
             count += 1;
         }
-        // Wrapped in any way it is the same stream.
+        // The stream round-trips with and without compression.
         for compress in [false, true] {
             let settings = Settings {
                 compress,
@@ -325,7 +327,7 @@ fn what_is_to_be_rejected_has_no_effect() {
     assert!(count > 20, "{count}");
 }
 
-/// Opens octets as whatever they may be; there is nothing to see but that it ends well.
+/// Feeds bytes to every decoder. The only check is that none of them panics.
 fn open_anyhow(vector: &Vector, octets: &[u8]) {
     let _ = vector.codec().open(octets, &mut |_| {});
     for piece in [97, usize::MAX] {
@@ -354,7 +356,7 @@ proptest! {
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8),
         cut in any::<prop::sample::Index>(),
     ) {
-        // The long ones are left out, so that each case is quick.
+        // Long vectors are excluded to keep each case fast.
         let vectors: Vec<_> = SHORT.with(Clone::clone);
         let (vector, plain) = which.get(&vectors);
         let mut octets = plain.clone();
@@ -369,7 +371,7 @@ proptest! {
 }
 
 thread_local! {
-    /// Vectors with a plain content to change: encrypted ones would only fail to decrypt.
+    /// Vectors with their plaintext, for mutation: mutated ciphertext would only fail to decrypt.
     static SHORT: Vec<(Arc<Vector>, Vec<u8>)> = vectors()
         .into_iter()
         .filter(|vector| (1..3_000).contains(&vector.octets.len()))

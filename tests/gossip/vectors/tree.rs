@@ -1,4 +1,4 @@
-//! What is decoded, drawn as the vectors draw it.
+//! Converts decoded messages to the JSON trees that the test vectors use.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,7 +10,7 @@ use herald_gossip::wire::{
     Accusation, Ack, Alive, IndirectPing, Message, NodeState, Ping, PushPull, Source, StreamMessage,
 };
 
-/// A message of a packet.
+/// Converts a packet message.
 pub(crate) fn message(message: &Message<'_>) -> Value {
     match message {
         Message::Ping(ping) => named(0, "ping", "body", ping_body(ping)),
@@ -24,7 +24,7 @@ pub(crate) fn message(message: &Message<'_>) -> Value {
     }
 }
 
-/// The message of a stream.
+/// Converts a stream message.
 pub(crate) fn stream(message: &StreamMessage<'_>) -> Value {
     match message {
         StreamMessage::PushPull(state) => push_pull(state),
@@ -147,7 +147,7 @@ fn push_pull(state: &PushPull<'_>) -> Value {
     tree
 }
 
-/// A message of serf, which the wire knows as octets.
+/// Converts a serf message, which the wire layer treats as opaque bytes.
 fn serf(message: &[u8]) -> Value {
     const NAMES: [&str; 10] = [
         "leave",
@@ -185,7 +185,7 @@ fn serf(message: &[u8]) -> Value {
     tree
 }
 
-/// The octets of the field `Payload`.
+/// Returns the bytes of the `Payload` field.
 fn payload_of(body: &[u8]) -> Option<&[u8]> {
     let mut reader = Reader::new(body);
     for _ in 0..reader.map().ok()? {
@@ -204,7 +204,7 @@ fn whole(input: &[u8]) -> Value {
     value
 }
 
-/// Any value; `None` if it is malformed.
+/// Decodes any msgpack value, or returns `None` if it is malformed.
 fn value(reader: &mut Reader<'_>) -> Option<Value> {
     Some(match *reader.rest().first()? {
         0xc0 => {
@@ -250,7 +250,8 @@ fn filters(reader: &mut Reader<'_>) -> Option<Value> {
     Some(filters.into())
 }
 
-/// Through its text, as the vectors were read: the JSON reader may be off by the last bit.
+/// Converts a float through its text form, as the vectors were read: the JSON parser may be off in
+/// the last bit.
 fn fraction(number: f64) -> Value {
     serde_json::from_str(&format!("{number:?}")).unwrap()
 }

@@ -1,4 +1,4 @@
-//! Maintenance, deregistration, leaving, death and return: of the agent, and of its server.
+//! Maintenance, deregistration, leave, failure and restart of the agent and of its server.
 
 use serde_json::{Value, json};
 
@@ -6,19 +6,19 @@ use super::{Pair, pair, within};
 use crate::interop::agents::{Agent as _, remembers, sees};
 use crate::support::loopback;
 
-/// An instance of `web` whose TTL check passes.
+/// Registers an instance of `web` with a passing TTL check.
 async fn register(pair: &Pair, number: u8) {
     pair.register(json!({
         "ID": format!("web-{number}"), "Name": "web", "Address": format!("10.1.0.{number}"),
         "Port": 8080, "Check": {"TTL": "1h"}
     }))
     .await;
-    // What was said of a check outlives a restart of the agent; what it began with does not.
+    // A reported check status survives a restart of the agent; an initial status does not.
     pair.tell(&format!("/v1/agent/check/pass/service:web-{number}"))
         .await;
 }
 
-/// The ids of all checks of the agent's node that the server has.
+/// Returns the IDs of all checks that the server has for the agent's node.
 async fn checks(pair: &Pair) -> Vec<String> {
     let checks = pair.server.get("/v1/health/node/c").await.json();
     let checks = checks.as_array().unwrap().iter();
@@ -27,7 +27,7 @@ async fn checks(pair: &Pair) -> Vec<String> {
         .collect()
 }
 
-/// The status of the check that says whether the agent's node lives.
+/// Returns the status of the agent's `serfHealth` check.
 async fn life(pair: &Pair) -> Value {
     let checks = pair.server.get("/v1/health/node/c").await.json();
     let mut checks = checks.as_array().unwrap().iter();
@@ -104,7 +104,7 @@ async fn what_is_deregistered_is_gone_and_a_leaving_agent_goes_with_all_it_has()
     pair.resolves("c.node.consul A", &[]).await;
     let services = pair.server.get("/v1/catalog/services").await.json();
     assert_eq!(services["web"], Value::Null);
-    // It may come back.
+    // The agent can rejoin.
     within(15, "the agent has ended", async || {
         pair.agent.process.exit_status().unwrap().is_some()
     })
@@ -131,7 +131,7 @@ async fn a_killed_agent_leaves_the_names_and_brings_all_back_when_it_returns() {
     sees(&pair.server, "c", "failed").await;
     pair.hides(question).await;
     assert_eq!(life(&pair).await, "critical");
-    // What it had is still there, but for what is taken away meanwhile.
+    // Its services stay in the catalog, except what is deregistered meanwhile.
     pair.counts("web", "", 2).await;
     let body = json!({"Node": "c", "ServiceID": "web-2"});
     let gone = pair.server.put("/v1/catalog/deregister", &body).await;
@@ -160,7 +160,7 @@ async fn a_server_that_has_lost_its_catalog_gets_everything_back() {
     let failed = pair.agent.get("/v1/health/service/web").await;
     let expected = (500, "No known Consul servers");
     assert_eq!((failed.status, failed.text().as_str()), expected);
-    // Both keep the catalog on disk.
+    // Both kinds of server persist the catalog, so delete it.
     let raft = pair.server.directory.0.join("data/raft");
     std::fs::remove_dir_all(&raft).unwrap();
     pair.server.restart().await;
@@ -198,7 +198,7 @@ async fn a_server_that_leaves_is_no_longer_known_to_the_agent() {
     })
     .await;
     assert_eq!(pair.agent.statuses().await["h"], "left");
-    // Its own services are still its own.
+    // The agent still has its local services.
     let own = pair.agent.get("/v1/agent/services").await.json();
     assert_eq!(own["web-1"]["Port"], 8080);
 }

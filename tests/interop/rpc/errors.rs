@@ -1,5 +1,5 @@
-//! What the server does not have is an error that the agent passes on at once, and nothing else
-//! suffers.
+//! An unsupported method is an error that the agent returns immediately, without affecting other
+//! calls.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{Pair, pair};
 use crate::support::http::{self, Reply};
 
-/// Longest that an error may take: far less than what the agent spends on repeating calls.
+/// Maximum time until an error: far less than the agent spends on retrying a call.
 const AT_ONCE: Duration = Duration::from_secs(3);
 
 async fn ask(pair: &Pair, method: &str, path: &str, body: &Value) -> Reply {
@@ -47,7 +47,7 @@ async fn what_is_not_served_is_an_error_at_once() {
         assert!(have.contains("rpc: can't find"), "{path}: {have}");
         assert!(have.contains(text), "{path}: {have}");
     }
-    // The features that the reference can have switched off say so in its words.
+    // Features that Consul can disable are reported as disabled, with Consul's messages.
     for (path, status) in [
         ("/v1/acl/tokens", 401),
         ("/v1/connect/ca/roots", 500),
@@ -63,12 +63,12 @@ async fn what_is_not_served_is_an_error_at_once() {
     let saved = pair.agent.run(&["snapshot", "save", "/dev/null"]).await;
     assert_ne!(saved.code, 0, "{}", saved.out);
     assert!(!saved.err.is_empty());
-    // All else goes on, over the same connection.
+    // Other calls still work over the same connection.
     pair.resolves("web.service.consul A", &["10.1.0.1"]).await;
     assert_eq!(pair.agree("/v1/health/service/web").await.status, 200);
 }
 
-/// Bodies that are no registration, and what is said of them.
+/// Returns invalid registration bodies, with their expected errors.
 fn wrong_registrations() -> [(Value, &'static str); 4] {
     [
         (

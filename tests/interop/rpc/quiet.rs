@@ -1,10 +1,10 @@
-//! An agent that only does discovery has nothing to complain of.
+//! A Consul agent that only does discovery logs no warnings or errors.
 
 use serde_json::json;
 
 use super::{is_control, pair, within};
 
-/// What either warns of whatever the other is.
+/// Warnings that are expected whichever kind the peer is.
 const USUAL: &[&str] = &[
     // herald's catalog is in memory.
     "State is not kept yet",
@@ -13,7 +13,7 @@ const USUAL: &[&str] = &[
     "Check is now warning",
 ];
 
-/// Lines of a log that are warnings or errors and not usual.
+/// Returns the unexpected warnings and errors in a log.
 fn complaints(log: &str) -> Vec<&str> {
     let loud = log
         .lines()
@@ -57,7 +57,7 @@ async fn nothing_is_wrong_in_the_log_of_an_agent_after_a_plain_run() {
     pair.tell("/v1/agent/maintenance?enable=false").await;
     pair.tell("/v1/agent/service/deregister/web-1").await;
     pair.counts("web", "", 0).await;
-    // It has also told its coordinate by then.
+    // Wait until the agent has also sent its coordinate.
     within(
         60,
         "the agent has a coordinate in the catalog",
@@ -66,7 +66,7 @@ async fn nothing_is_wrong_in_the_log_of_an_agent_after_a_plain_run() {
     .await;
     let log = pair.agent.process.log();
     assert!(log.contains("Synced service"), "this is the log");
-    // It starts without anybody to talk to, and says that it cannot sync.
+    // The agent starts without a server, and logs sync failures until it finds one.
     let (_, log) = log.split_once("adding server").unwrap();
     assert_eq!(complaints(log), Vec::<&str>::new());
     if !is_control() {
@@ -101,7 +101,7 @@ async fn an_agent_finds_its_services_as_it_has_sent_them_and_writes_none_anew() 
     for service in &services {
         written.push(index(&pair, service).await);
     }
-    // It compares all that it has kept with the server's catalog after its start.
+    // After a restart, the agent compares all its persisted services with the server's catalog.
     pair.agent.process.kill().unwrap();
     let before = pair.agent.process.log().len();
     pair.agent.restart().await;

@@ -1,4 +1,4 @@
-//! What the agent's HTTP and DNS interfaces say is what the server's say.
+//! The agent's HTTP and DNS responses match the server's.
 
 use serde_json::{Value, json};
 
@@ -8,8 +8,8 @@ use super::{Pair, pair, resolves, within};
 use crate::support::http::Reply;
 use crate::support::loopback;
 
-/// A pair with two instances of `web` on the agent, and one on a node that has no agent, which the
-/// agent's own catalog API has registered.
+/// Starts a pair with two instances of `web` on the agent, and a third on an external node,
+/// registered through the agent's catalog API.
 async fn populated() -> Pair {
     let pair = pair().await;
     for (id, tags, version) in [
@@ -43,7 +43,7 @@ async fn populated() -> Pair {
     pair
 }
 
-/// Instances of `web` in an answer.
+/// Returns the sorted instance IDs in a response.
 fn ids(reply: &Reply) -> Vec<String> {
     let rows = reply.json();
     let rows = rows.as_array().unwrap().iter();
@@ -137,12 +137,12 @@ async fn the_catalog_is_the_same_in_all_the_ways_to_ask() {
     let nodes = nodes.as_array().unwrap().iter();
     let nodes: Vec<&Value> = nodes.map(|node| &node["Node"]).collect();
     assert_eq!(nodes, ["c", "ext", "h"]);
-    // Nothing is in a mesh.
+    // No service is in a mesh.
     for path in ["/v1/health/connect/web", "/v1/catalog/connect/web"] {
         let reply = pair.agent.get(path).await;
         assert_eq!((reply.status, reply.json()), (200, json!([])), "{path}");
     }
-    // The agent's page about the cluster has rows of its own shape.
+    // The agent's UI endpoints have their own row format.
     let page = pair.agent.get("/v1/internal/ui/nodes").await.json();
     let page = page.as_array().unwrap();
     assert_eq!(page.len(), 3);
@@ -211,7 +211,7 @@ async fn names_are_answered_alike() {
             "{question}: {data:?}"
         );
     }
-    // Targets come with their addresses.
+    // SRV targets come with glue records.
     let answer = pair.agent.ask("web.service.consul SRV").await;
     let glue = answer.targets();
     let glue = glue.iter().filter_map(|target| answer.glue(target));
@@ -240,7 +240,7 @@ async fn coordinates_are_the_same_and_sort_what_is_near() {
     assert_eq!(row["Coord"]["Vec"].as_array().unwrap().len(), 8);
     assert!(row["Coord"]["Error"].as_f64().unwrap() > 0.0);
     assert_eq!(pair.agree("/v1/coordinate/nodes").await.status, 200);
-    // A node without a coordinate is the last, whoever asks.
+    // A node without a coordinate sorts last, on either agent.
     let near = pair.agent.get("/v1/health/service/web?near=_agent").await;
     let rows = near.json();
     let order: Vec<&Value> = rows

@@ -1,4 +1,4 @@
-//! What the agent registers is in the server's names and catalog as it was said.
+//! What the agent registers appears unchanged in the server's DNS and catalog.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -110,7 +110,7 @@ async fn the_states_of_a_ttl_check_reach_the_names() {
     pair.counts("web", "passing", 1).await;
 }
 
-/// Waits until the server has this output of a check of the agent.
+/// Waits until the server has this output for one of the agent's checks.
 async fn output(pair: &Pair, check: &str, expected: &str) {
     within(10, &format!("{check} says {expected}"), async || {
         let checks = pair.server.get("/v1/health/node/c").await.json();

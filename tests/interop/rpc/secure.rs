@@ -1,4 +1,4 @@
-//! TLS between the agent and its server, and the keys of the pool.
+//! TLS between the agent and its server, and gossip encryption.
 
 use std::path::PathBuf;
 
@@ -9,7 +9,7 @@ use herald_testkit::Directory;
 
 use super::{Pair, pair_with, strangers, within};
 
-/// Signs certificates, and keeps them in files.
+/// A certificate authority that writes its certificates to files.
 struct Authority {
     directory: Directory,
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -33,7 +33,7 @@ impl Authority {
         self.directory.0.join("ca.pem")
     }
 
-    /// Certificate and key for `name`.
+    /// Signs a certificate for `name`, and returns the paths of the certificate and its key.
     fn sign(&self, name: &str) -> [PathBuf; 2] {
         let key = KeyPair::generate().unwrap();
         let parameters = CertificateParams::new([name.to_owned()]).unwrap();
@@ -47,7 +47,7 @@ impl Authority {
     }
 }
 
-/// Discovery works between the two.
+/// Asserts that discovery works between the agent and its server.
 async fn works(pair: &Pair) {
     pair.register(json!({"Name": "web", "Port": 80, "Address": "10.1.0.1"}))
         .await;
@@ -107,7 +107,7 @@ async fn agents_of_an_encrypted_pool_take_new_keys_from_their_server() {
         let ring = rings.find(|ring| ring["WAN"] == false).unwrap();
         assert_eq!((&ring["NumNodes"], &ring["Keys"]), (&json!(2), &keys));
     }
-    // The agent itself sends nobody's key operations on.
+    // A client agent does not forward keyring operations.
     let refused = pair.agent.get("/v1/operator/keyring").await;
     let expected = "keyring operations must run against a server node";
     assert_eq!((refused.status, refused.text().as_str()), (500, expected));
@@ -127,7 +127,7 @@ async fn an_agent_in_the_clear_is_refused_where_tls_is_demanded() {
     let reply = pair.agent.get("/v1/catalog/nodes").await;
     assert_eq!(reply.status, 500, "{}", reply.text());
     assert!(reply.text().contains("rpc error"), "{}", reply.text());
-    // It is a member all the same, and so a node; what it says of itself has not come.
+    // The agent is still a member, and so a node, but its own metadata has not been synced.
     within(10, "the agent is a node", async || {
         pair.server.has_node("c").await
     })

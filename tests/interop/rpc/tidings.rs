@@ -1,4 +1,4 @@
-//! Events, and what each says of the members.
+//! User events and member lists, in both directions.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use super::{pair, within};
 use crate::interop::agents::HttpAgent;
 use crate::support::loopback;
 
-/// Waits until `agent` lists an event of this name; its payload in Base64.
+/// Waits until `agent` lists an event with this name, and returns its payload in base64.
 async fn hears(agent: &HttpAgent, name: &str) -> Value {
     let mut payload = Value::Null;
     within(15, &format!("an event {name} is heard"), async || {
@@ -31,7 +31,7 @@ async fn events_go_both_ways() {
     let fired = pair.agent.put(path, &Value::Null).await;
     assert_eq!(fired.status, 200, "{}", fired.text());
     assert_eq!(fired.json()["NodeFilter"], "^c$");
-    // The filter is the agent's name: the server keeps what is not for it to itself.
+    // The filter matches only the agent, so the server does not list this event.
     assert_eq!(hears(&pair.agent, "drain").await, Value::Null);
     let path = "/v1/event/fire/back";
     let fired = pair.server.put(path, &json!("it is")).await;
@@ -58,7 +58,7 @@ async fn each_lists_the_other_as_a_member() {
             assert!(line.is_some(), "{row:?} is not in\n{}", listed.out);
         }
     }
-    // The agent believes that it has a server to talk to, and says so.
+    // The agent reports that it knows one server.
     let own = pair.agent.get("/v1/agent/self").await.json();
     assert_eq!(own["Stats"]["consul"]["known_servers"], "1");
     let info = pair.agent.run(&["catalog", "nodes"]).await;

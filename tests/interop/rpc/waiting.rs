@@ -1,4 +1,4 @@
-//! Reads through the agent that wait for a change.
+//! Blocking queries through the agent.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use herald_base::clock::monotonic;
 use super::{Pair, pair, within};
 use crate::support::http;
 
-/// A service without checks.
+/// Registers a service without checks.
 async fn register(pair: &Pair, name: &str, id: &str) {
     pair.register(json!({"ID": id, "Name": name, "Port": 80}))
         .await;
 }
 
-/// The agent's index of a read that shows `count` rows.
+/// Waits until a read on the agent returns `count` rows, and returns its index.
 async fn index_of(pair: &Pair, path: &str, count: usize) -> u64 {
     let mut index = 0;
     within(10, &format!("{path} has {count} rows"), async || {
@@ -34,14 +34,14 @@ async fn a_read_waits_for_its_own_service_only() {
     register(&pair, "web", "web-1").await;
     let path = "/v1/health/service/web";
     let index = index_of(&pair, path, 1).await;
-    // Another service is no reason to come back before the time is over.
+    // A change to another service does not wake the query.
     let waiting = format!("{path}?index={index}&wait=2s");
     let started = monotonic();
     let (reply, ()) = tokio::join!(pair.agent.get(&waiting), register(&pair, "db", "db-1"));
     assert_eq!(reply.index(), index);
     assert!(started.elapsed() >= Duration::from_secs(2));
     assert!(started.elapsed() < Duration::from_secs(10));
-    // Its own is.
+    // A change to its own service does.
     let waiting = format!("{path}?index={index}&wait=15s");
     let started = monotonic();
     let (reply, ()) = tokio::join!(pair.agent.get(&waiting), register(&pair, "web", "web-2"));
@@ -141,7 +141,7 @@ async fn many_reads_wait_at_once_and_others_go_on() {
         let path = format!("{path}?index={index}&wait=20s");
         waiting.spawn(async move { http::get(address, &path).await });
     }
-    // The agent's calls for other things go through meanwhile.
+    // The agent's other calls still go through.
     for number in 0..5 {
         register(&pair, "other", &format!("other-{number}")).await;
     }

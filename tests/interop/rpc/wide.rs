@@ -1,5 +1,5 @@
-//! More than the usual: answers larger than a window, connections older than a ping, several
-//! agents, and registrations that ask for what is not served.
+//! Edge cases: responses larger than a yamux window, connections that outlive a keepalive ping,
+//! several agents, and registrations that use unsupported features.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::support::loopback;
 #[ignore = "needs Consul"]
 async fn answers_larger_than_a_window_come_whole() {
     let pair = pair().await;
-    // Some 900 kB in all, where a window has 256 KiB.
+    // About 900 kB in total, where a window is 256 KiB.
     let mut registering = tokio::task::JoinSet::new();
     for number in 0..1_000 {
         let address = pair.server.http();
@@ -38,7 +38,7 @@ async fn answers_larger_than_a_window_come_whole() {
     let reply = pair.agree("/v1/health/service/big").await;
     assert!(reply.body.len() > 3 * 256 * 1024, "{}", reply.body.len());
     assert_eq!(reply.json().as_array().unwrap().len(), 1_000);
-    // Several at once share the connection, and small ones are not held up for good.
+    // Concurrent reads share the connection, and small ones are not starved.
     let mut reading = tokio::task::JoinSet::new();
     for number in 0..20 {
         let address = pair.agent.http();
@@ -89,7 +89,7 @@ async fn agents_see_each_other_through_the_server() {
     let own = loopback(3);
     let second = HttpAgent::consul("d", own, Role::Client, json!({}));
     let second = second.await;
-    // It comes through the other agent, and finds the server by itself.
+    // The second agent joins through the first, and discovers the server itself.
     join(&second, pair.agent.address).await;
     sees(&second, "h", "alive").await;
     for (agent, number) in [(&pair.agent, 1), (&second, 2)] {
@@ -102,7 +102,7 @@ async fn agents_see_each_other_through_the_server() {
         resolves(agent, "web.service.consul A", &["10.1.0.1", "10.1.0.2"]).await;
         resolves(agent, "d.node.consul A", &[&loopback(3).to_string()]).await;
     }
-    // One that changes what it has said of a service is believed.
+    // An updated registration replaces the old one.
     let body = json!({"ID": "web-2", "Name": "web", "Port": 81, "Tags": ["new"],
         "Address": "10.1.0.9"});
     let reply = second.put("/v1/agent/service/register", &body).await;
@@ -116,8 +116,8 @@ async fn agents_see_each_other_through_the_server() {
     .await;
 }
 
-/// A reply of one row without what its proxy stands for: herald carries that for the agent that sent
-/// it, and does not show it over HTTP.
+/// Returns a single-row response without `ServiceProxy`: herald stores that field for the agent
+/// that sent it, and does not show it over HTTP.
 fn without_proxy(reply: &Reply) -> Value {
     let mut rows = reply.json();
     rows[0]["ServiceProxy"].take();
@@ -148,7 +148,7 @@ async fn a_service_with_a_proxy_is_found_as_any_other() {
     assert_eq!(row["ServiceKind"], "connect-proxy");
     // The agent gets back what it sent of the proxy.
     assert_eq!(row["ServiceProxy"]["Upstreams"][0]["DestinationName"], "db");
-    // That has no effect, and the operator is told.
+    // The proxy configuration has no effect, and herald warns the operator.
     if !is_control() {
         let log = pair.server.process.log();
         let warned = log.lines().filter(|line| line.contains("mesh"));
@@ -157,7 +157,7 @@ async fn a_service_with_a_proxy_is_found_as_any_other() {
             .collect();
         assert_eq!(warned.len(), 1, "{warned:?}");
     }
-    // What the agent asks for the proxy over and over does no harm to the rest.
+    // The agent's repeated calls on behalf of the proxy do not affect other calls.
     pair.register(json!({"Name": "db", "Port": 81})).await;
     pair.counts("db", "", 1).await;
     within(10, "the agent has synced all", async || {
@@ -186,7 +186,7 @@ async fn services_come_along_when_herald_takes_over_from_a_consul_server() {
     let server = HttpAgent::herald("h", loopback(4), Role::Server, json!({})).await;
     join(&server, agent.address).await;
     sees(&agent, "h", "alive").await;
-    // That a server has come is a reason to sync.
+    // A new server triggers a sync.
     for agent in [&server, &agent] {
         resolves(agent, "web.service.consul A", &["10.1.0.1"]).await;
     }

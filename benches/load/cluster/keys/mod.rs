@@ -23,12 +23,12 @@ use crate::table::Table;
 use crate::throughput::{Throughput, drive, during};
 use crate::time::seconds;
 
-/// The length of the values that are stored in advance.
+/// The size of the preloaded values.
 const STORED_BYTES: usize = 100;
-/// The length of the values that the write load sends.
+/// The size of the values that the write load sends.
 const WRITTEN_BYTES: usize = 200;
 const CONNECTIONS: usize = 64;
-/// The operations of a transaction: the most that Consul accepts.
+/// Operations per transaction: the most that Consul accepts.
 const OPERATIONS: usize = 64;
 
 #[derive(clap::Args)]

@@ -18,26 +18,26 @@ use crate::http::Connection;
 use crate::stats::Latencies;
 use crate::time::scaled;
 
-/// The most watchers of other keys at the leader; the rest use a follower. A herald server accepts
+/// Maximum watchers of other keys at the leader; the rest use a follower. A herald server accepts
 /// 8,192 HTTP connections, or 7,500 if it may open 20,000 files.
 pub(super) const MAX_AT_LEADER: usize = 7_400;
 /// The watchers of the key that changes.
 const WATCHERS: usize = 10;
 const MAX_CONNECTING: usize = 64;
 const KEYS_PER_CHANGE: usize = 20;
-/// The time that the key's watchers get to block before it changes.
+/// How long the key's watchers get to block before it changes.
 const GRACE: Duration = Duration::from_millis(10);
 /// The timeout for all changes; shorter than the wait that the watchers request.
 const TIMEOUT: Duration = Duration::from_secs(240);
 
-/// What the changes have woken.
+/// The wake-ups caused by the changes.
 pub(super) struct Wakeups {
     /// From sending a write to the response for each watcher of its key.
     pub(super) latencies: Latencies,
     pub(super) of_other_keys: usize,
 }
 
-/// Follows one key over a connection of its own.
+/// Watches one key over its own connection.
 struct Watcher {
     connection: Connection,
     path: String,

@@ -93,7 +93,7 @@ struct Phase {
     after: Counters,
 }
 
-/// Counters that only grow.
+/// Monotonically increasing counters.
 struct Counters {
     agent_shed: u64,
     agent_drops: u64,

@@ -12,7 +12,7 @@ use super::Tally;
 use crate::dns::generator::{connect, encode_query, rcode};
 use crate::time::scaled;
 
-/// The wait for the last responses. The agent gives up on its recursor after 2 s.
+/// How long to wait for the last responses. The agent gives up on its recursor after 2 s.
 const LAST_RESPONSE: Duration = Duration::from_secs(3);
 /// The RCODE that every query should get (RFC 1035 §4.1.1).
 const SERVFAIL: u8 = 2;

@@ -1,5 +1,5 @@
-//! Asks rows whether they fulfil a filter. Nothing here can fail any more: `resolve` has checked
-//! that each condition suits its field.
+//! Evaluates a filter against rows. Evaluation cannot fail, because `resolve` has type-checked
+//! every condition.
 
 use herald_types::Pattern;
 
@@ -7,7 +7,7 @@ use super::field::{Part, Row, SelectorTarget};
 use super::row::Value;
 use super::syntax::Expression;
 
-/// An expression whose conditions are tied to fields.
+/// An expression whose conditions are bound to fields.
 pub(super) type Test = Expression<Box<Condition>>;
 
 /// One condition on one field.
@@ -30,7 +30,7 @@ pub(super) enum Comparison {
 }
 
 impl Test {
-    /// Whether the row fulfils it.
+    /// Returns whether `row` satisfies the predicate.
     pub(super) fn holds<R: Row>(&self, row: &R) -> bool {
         match self {
             Self::All(tests) => tests.iter().all(|test| test.holds(row)),
@@ -45,7 +45,7 @@ impl Condition {
     fn holds<R: Row>(&self, row: &R) -> bool {
         let field = self.selected.field;
         if self.selected.each {
-            // Also where the opposite is asked for, any one decides.
+            // One matching check is enough, even for a negated condition.
             return row.any_check(|check| self.holds_for(check.value(field)));
         }
         self.holds_for(row.value(field))
@@ -53,13 +53,13 @@ impl Condition {
 
     fn holds_for(&self, value: Value<'_>) -> bool {
         let found = self.selected.part.of_value(value);
-        // A key that is not there equals nothing, and so is unequal to everything.
+        // A missing key equals nothing, so it satisfies every negated comparison.
         found.is_some_and(|value| self.comparison.holds(&value)) != self.negated
     }
 }
 
 impl Part {
-    /// This part of `value`; `None` where there is no such key.
+    /// Returns this part of `value`, or `None` if the key is missing.
     fn of_value<'a>(&self, value: Value<'a>) -> Option<Value<'a>> {
         match self {
             Self::Whole => Some(value),
@@ -107,7 +107,7 @@ fn text_of<'a>(value: &'a Value<'_>) -> Option<&'a str> {
     }
 }
 
-/// Whether `wanted` is an element, a key or, in a text, a part.
+/// Returns whether `wanted` is an element of a list, a key of a map or a substring of a string.
 fn contains(value: &Value<'_>, wanted: &str) -> bool {
     match value {
         Value::Texts(texts) => texts.iter().any(|text| **text == *wanted),

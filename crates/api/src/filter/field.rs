@@ -1,4 +1,4 @@
-//! The fields that rows have, and under which selectors each kind of row shows them.
+//! The fields of each kind of row, and the selectors that name them.
 
 use herald_types::{ShortText, TaggedAddresses};
 
@@ -7,18 +7,19 @@ use super::row::{
 };
 use super::syntax::Selector;
 
-/// Stands for the places of a service that has none.
+/// Stands in for the tagged addresses of a service that has none.
 static NO_PLACES: TaggedAddresses = TaggedAddresses::new();
 
-/// Something that a filter takes or leaves.
+/// A row that a filter can be evaluated against.
 pub trait Row {
-    /// Which selectors it has.
+    /// The kind of row, which determines its selectors.
     const KIND: RowKind;
 
-    /// The value of one of its fields; `Value::Nothing` for one that it does not have.
+    /// Returns the value of `field`, or `Value::Nothing` if the row has no such field.
     fn value(&self, field: Field) -> Value<'_>;
 
-    /// Whether `holds` for any of its checks, where it has a list of them.
+    /// Returns whether any check of the row satisfies the given test; `false` for a row without
+    /// checks.
     fn any_check(&self, holds: impl Fn(&CheckRow<'_>) -> bool) -> bool {
         let _ = holds;
         false
@@ -28,40 +29,42 @@ pub trait Row {
 /// A field of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Field {
-    /// Of the node.
+    /// A field of the node.
     Node(NodeField),
-    /// Of the service instance.
+    /// A field of the service instance.
     Service(ServiceField),
-    /// Of the check; where a row has several, of each.
+    /// A field of the check, or of each check if the row has several.
     Check(CheckField),
     /// All checks of the row.
     Checks,
-    /// Of the member of a gossip pool.
+    /// A field of a gossip pool member.
     Member(MemberField),
 }
 
 /// The type of a field, which decides its operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// `== != in contains matches`; `in` and `contains` look for a part of the text.
+    /// Supports `== != in contains matches`; `in` and `contains` search for a substring.
     Text,
     /// `== !=`
     Number,
     /// `== !=`
     Switch,
-    /// `in contains` an element, `is empty`.
+    /// A list of strings. Supports `in` and `contains` (an element) and `is empty`.
     Texts,
-    /// Texts by key: `in contains` a key, `is empty`; a text below each key.
+    /// A map of strings. Supports `in` and `contains` (a key) and `is empty`; each key selects a
+    /// string.
     Pairs,
-    /// Addresses with ports by key: as [`Kind::Pairs`], with `Address` and `Port` below each key.
+    /// A map of addresses with ports. Like [`Kind::Pairs`], with `Address` and `Port` below each
+    /// key.
     Places,
-    /// Nothing; only what is below it.
+    /// One entry of that map. It has no operators; only its subfields can be compared.
     Place,
-    /// `is empty`; below it, a condition holds if it does for any element.
+    /// Supports `is empty`. A condition on a subfield is true if it is true for any element.
     List,
 }
 
-/// Which rows a filter is for.
+/// The kind of row that a filter applies to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RowKind {
     /// `catalog/nodes`.
@@ -78,8 +81,8 @@ pub enum RowKind {
     Member,
 }
 
-/// Declares the fields of a row: for each its variant, its selector, its [`Kind`] and its value.
-/// The variants make reading a field one `match`, which is inlined where a function pointer is not.
+/// Declares the fields of a row, each with its variant, selector, [`Kind`] and value. With
+/// variants, reading a field is one `match`, which can be inlined, unlike a function pointer.
 macro_rules! fields {
     ($kind:ident: $fields:ident of $row:ident: $type:ident {
         $($field:ident $name:literal: $holds:ident = $value:expr,)*
@@ -91,7 +94,7 @@ macro_rules! fields {
             const COLUMNS: &'static [(&'static str, Field, Kind)] =
                 &[$(($name, Field::$kind($fields::$field), Kind::$holds)),*];
 
-            /// The value of a field, borrowed from the catalog and not from this row.
+            /// Returns the value of `field`, borrowed from the catalog rather than from this row.
             fn value_of(&self, field: Field) -> Value<'a> {
                 let $row = self;
                 match field {
@@ -135,7 +138,7 @@ fields!(Service: ServiceField of row: ServiceRow {
     WeightPassing "Weights.Passing": Number = Value::Number(row.0.weights.passing.into()),
     WeightWarning "Weights.Warning": Number = Value::Number(row.0.weights.warning.into()),
     EnableTagOverride "EnableTagOverride": Switch = Value::Switch(row.0.enable_tag_override),
-    // The service mesh: clients know these fields, which have no content here.
+    // Service mesh fields: clients filter on them, but they are always empty in herald.
     Kind "Kind": Text = Value::Text(""),
     DestinationName "Proxy.DestinationServiceName": Text = Value::Text(""),
     DestinationId "Proxy.DestinationServiceID": Text = Value::Text(""),
@@ -214,7 +217,8 @@ impl Row for HealthRow<'_> {
 }
 
 impl RowKind {
-    /// The selector under which these rows show the field called `name`, if they have it.
+    /// Returns the selector of the field `name` in this kind of row, or `None` if the row has no
+    /// such field.
     fn selector(self, field: Field, name: &str) -> Option<String> {
         Some(match (self, field) {
             (Self::Catalog, Field::Node(NodeField::Meta)) => "NodeMeta".to_owned(),
@@ -240,24 +244,24 @@ pub(super) struct SelectorTarget {
     pub(super) part: Part,
     /// The type of that part.
     pub(super) kind: Kind,
-    /// Whether a row has several of them, of which any may fulfil a condition.
+    /// Whether the row has several such values, any of which may satisfy a condition.
     pub(super) each: bool,
 }
 
-/// The whole field, or something below it.
+/// The selected part of a field: all of it, or one map entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Part {
     Whole,
     /// The value with this key.
     Key(Box<str>),
-    /// The address of the place with this key.
+    /// The address of the tagged address with this key.
     KeyAddress(Box<str>),
-    /// The port of the place with this key.
+    /// The port of the tagged address with this key.
     KeyPort(Box<str>),
 }
 
 impl SelectorTarget {
-    /// Looks `selector` up in rows of this kind.
+    /// Looks up `selector` in the given kind of row.
     pub(super) fn find(rows: RowKind, selector: &Selector) -> Option<Self> {
         let checks = [("Checks", Field::Checks, Kind::List)];
         let columns = [
@@ -271,6 +275,8 @@ impl SelectorTarget {
         columns.find_map(|&(name, field, kind)| {
             let name = rows.selector(field, name)?;
             let name: Vec<&str> = name.split('.').collect();
+            // Whatever follows the field's name in the selector must be a map key or a subfield of
+            // one.
             let (part, kind) = match (kind, parts.strip_prefix(name.as_slice())?) {
                 (_, []) => (Part::Whole, kind),
                 (Kind::Pairs, &[key]) => (Part::Key(key.into()), Kind::Text),

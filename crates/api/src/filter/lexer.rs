@@ -1,30 +1,30 @@
-//! Cuts the text of a filter into tokens, each with its position.
+//! Splits a filter into tokens and records their positions.
 //!
-//! A selector is one token, since no space may stand inside of it. What begins no token at all is
-//! one too ([`Token::Unknown`]): only the parser knows what it would have taken instead.
+//! A selector is a single token, because it cannot contain spaces. Unrecognized input also becomes
+//! a token ([`Token::Unknown`]), because only the parser can say what was expected instead.
 
-/// A place in the text.
+/// A position in the filter string.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     /// Line, from 1.
     pub line: usize,
     /// Character in the line, from 1.
     pub column: usize,
-    /// Octets before it.
+    /// Offset in bytes.
     pub offset: usize,
 }
 
-/// The text breaks the grammar: where, and what would have followed it.
+/// A syntax error: its position, and what was expected there.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}:{} ({}): {problem}", position.line, position.column, position.offset)]
 pub struct SyntaxError {
-    /// Where.
+    /// Where the error was found.
     pub position: Position,
     problem: String,
 }
 
 impl SyntaxError {
-    /// One of `tokens` should be at `position`.
+    /// Creates an error saying that one of `tokens` was expected at `position`.
     pub(super) fn expected(position: Position, tokens: &[&str]) -> Self {
         let tokens = match tokens {
             [first @ .., last] if !first.is_empty() => format!("{} or {last}", first.join(", ")),
@@ -33,20 +33,20 @@ impl SyntaxError {
         Self::other(position, format!("no match found, expected: {tokens}"))
     }
 
-    /// Any other fault at `position`, in words.
+    /// Creates an error at `position` with a custom message.
     pub(super) fn other(position: Position, text: impl Into<String>) -> Self {
         let problem = text.into();
         Self { position, problem }
     }
 }
 
-/// A part of the text.
+/// A token of the filter grammar.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Token {
     /// Words joined by dots or with quoted keys in brackets: a selector, a keyword or a bare value.
     Path {
         parts: Vec<String>,
-        /// Whether there are brackets, which no value has.
+        /// Whether the path uses brackets, in which case it cannot be a value.
         indexed: bool,
     },
     /// A number as written.
@@ -57,12 +57,12 @@ pub(super) enum Token {
     NotEqual,
     Open,
     Close,
-    /// Begins none of the others.
+    /// A character that cannot start any token.
     Unknown,
     End,
 }
 
-/// Where the next token begins.
+/// A cursor over the filter string.
 pub(super) struct Lexer<'a> {
     text: &'a str,
     position: Position,
@@ -80,10 +80,11 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// The next token and where it begins; [`Token::End`] again and again at the end.
+    /// Returns the next token and its position. Keeps returning [`Token::End`] at the end of the
+    /// input.
     ///
     /// # Errors
-    /// A token that begins like one and does not end like it.
+    /// [`SyntaxError`] if a token is malformed.
     pub(super) fn next(&mut self) -> Result<(Token, Position), SyntaxError> {
         self.take_while(is_space);
         let start = self.position;
@@ -140,7 +141,7 @@ impl<'a> Lexer<'a> {
         Ok(self.take_while(is_inner))
     }
 
-    /// `["key"]`
+    /// Reads a bracketed key: `["key"]`.
     fn key(&mut self) -> Result<String, SyntaxError> {
         self.take();
         self.take_while(is_space);
@@ -153,8 +154,8 @@ impl<'a> Lexer<'a> {
         Ok(key)
     }
 
-    /// An optional sign, digits without a leading zero, and an optional fraction; then something
-    /// must end it, so that `80x` is not read as two tokens.
+    /// Reads an optional sign, digits without a leading zero, and an optional fraction. A delimiter
+    /// must follow, so that `80x` is not read as two tokens.
     fn number(&mut self) -> Result<String, SyntaxError> {
         let mut number = String::new();
         if self.peek() == Some('-') {
@@ -187,7 +188,7 @@ impl<'a> Lexer<'a> {
         Ok(digits)
     }
 
-    /// Reads a string: between backticks as it is, between double quotes with escapes.
+    /// Reads a string literal: raw between backticks, or with escapes between double quotes.
     fn text(&mut self) -> Result<String, SyntaxError> {
         let start = self.position;
         let quote = self.take();
@@ -231,7 +232,7 @@ impl<'a> Lexer<'a> {
             self.take();
             code = (code << 4) | digit;
         }
-        // Octets from 80 on would be half a character.
+        // A byte escape of 0x80 or above would be only part of a UTF-8 character.
         let whole = char::from_u32(code).filter(|_| digits > 2 || code < 0x80);
         whole.ok_or_else(|| SyntaxError::other(position, "the escape is no character"))
     }

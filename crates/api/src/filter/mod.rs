@@ -1,11 +1,10 @@
-//! Filter expressions (`?filter=`): which rows a read shows, as the client describes them.
+//! Filter expressions (`?filter=`), with which a client selects the rows that a read returns.
 //!
-//! A text is read once: `lexer` cuts it into tokens, `parser` makes a `syntax` tree of them, and
-//! `resolve` ties that to the fields of one kind of row (`field`), so that an unknown selector, an
-//! operator that its type does not have, or a value of the wrong form is an error before any row is
-//! looked at. `evaluate` then asks each row (`row`) for borrowed values and allocates nothing. What
-//! a filter is applied to, and what an error is answered with, is the business of others. The regular
-//! expressions of filters (`pattern`) serve others too.
+//! A filter is compiled once: `lexer` splits it into tokens, `parser` builds a `syntax` tree, and
+//! `resolve` binds the tree to the fields of one kind of row (`field`). An unknown selector, an
+//! operator that the field's type does not support, or a malformed value is therefore rejected
+//! before any row is examined. `evaluate` then tests each row (`row`) using borrowed values,
+//! without allocating. Callers decide which rows to filter and how to report errors.
 //!
 //! ```text
 //! expression = all { "or" all }            selector op value:  ==  !=  matches  contains
@@ -14,12 +13,13 @@
 //!                                          value op selector:  in
 //! ```
 //!
-//! Each operator but `==` has its opposite with `not`: `not in`, `is not empty`. Keywords are in
-//! lower case and selectors are matched exactly.
+//! Every operator except `==` is negated with `not`: `not in`, `is not empty`. Keywords are lower
+//! case and selectors are case-sensitive.
 //!
-//! **Invariant**: a filter that was read has at most [`CONDITIONS_MAX`] conditions, of which
-//! [`EXPRESSIONS_MAX`] match a regular expression, nested at most [`NESTING_MAX`] deep.
-//! **Invariant**: no text makes reading panic or recurse without bound.
+//! **Invariant**: a parsed filter has at most [`CONDITIONS_MAX`] conditions, nested at most
+//! [`NESTING_MAX`] deep. At most [`EXPRESSIONS_MAX`] of them use a regular expression.
+//!
+//! **Invariant**: no input makes parsing panic or recurse without bound.
 
 mod evaluate;
 mod field;
@@ -40,55 +40,55 @@ use self::lexer::SyntaxError;
 pub use self::field::{Row, RowKind};
 pub use self::row::{CatalogRow, CheckRow, HealthRow, MemberRow, NodeRow, ServiceRow, check_row};
 
-/// Longest filter, in octets.
+/// Maximum length of a filter, in bytes.
 pub const OCTETS_MAX: usize = 8 * 1024;
-/// Deepest nesting of parentheses and `not`.
+/// Maximum nesting depth of parentheses and `not`.
 pub const NESTING_MAX: usize = 64;
-/// Most conditions in one filter.
+/// Maximum number of conditions in one filter.
 pub const CONDITIONS_MAX: usize = 256;
-/// Most regular expressions in one filter.
+/// Maximum number of regular expressions in one filter.
 pub const EXPRESSIONS_MAX: usize = 16;
 
-/// Why a text is no filter; nothing was changed, and the same text fails again. The texts are those
-/// of the reference, which clients show.
+/// An invalid filter. No state changed, and a retry fails the same way. The messages match
+/// Consul's, because clients display them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FilterError {
-    /// The text is too long.
+    /// The filter is too long.
     #[error("filter has {0} octets, at most {OCTETS_MAX} are allowed")]
     Length(usize),
-    /// The text does not follow the grammar.
+    /// The filter does not follow the grammar.
     #[error("{0}")]
     Syntax(#[from] SyntaxError),
-    /// No row has the field of this dotted selector.
+    /// The dotted selector does not name a field of the row.
     #[error("Selector {0:?} is not valid")]
     Selector(String),
-    /// The field cannot be asked this.
+    /// The field's type does not support the operator.
     #[error("Invalid match operator {operator:?} for selector {selector:?}")]
     Operator {
-        /// The operator as the reference calls it.
+        /// Consul's name for the operator.
         operator: &'static str,
         /// The selector.
         selector: String,
     },
-    /// The value is none that the field could have.
+    /// The value cannot be converted to the field's type.
     #[error("Failed to coerce value {value:?} for selector {selector:?}: {reason}")]
     Value {
         /// The value as written.
         value: String,
         /// The selector.
         selector: String,
-        /// What is wrong with it.
+        /// Why the conversion failed.
         reason: String,
     },
-    /// The value of `matches` is no regular expression, or too large a one.
+    /// The operand of `matches` is not a valid regular expression, or is too large.
     #[error("Failed to compile regular expression {0:?}: {1}")]
     Expression(String, PatternError),
-    /// Too many conditions match regular expressions.
+    /// Too many conditions use regular expressions.
     #[error("filter has more than {EXPRESSIONS_MAX} regular expressions")]
     Expressions,
 }
 
-/// A filter that was read for one kind of row.
+/// A filter compiled for one kind of row.
 #[derive(Clone, Debug)]
 pub struct Filter {
     kind: RowKind,
@@ -97,11 +97,12 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Reads `text` as a filter of rows of this kind. Regular expressions have Go's syntax
-    /// and match anywhere.
+    /// Compiles `text` into a filter for rows of `kind`. Regular expressions use Go's syntax and
+    /// are unanchored.
     ///
     /// # Errors
-    /// [`FilterError`], also for an empty text: a request without a filter must not parse one.
+    /// [`FilterError`] if the filter is invalid or empty. Do not call this for a request without a
+    /// filter.
     pub fn parse(text: &str, kind: RowKind) -> Result<Self, FilterError> {
         if text.len() > OCTETS_MAX {
             return Err(FilterError::Length(text.len()));
@@ -109,14 +110,14 @@ impl Filter {
         resolve::resolve(&parser::parse(text)?, kind)
     }
 
-    /// Whether the row is shown. Allocates nothing, but for what a regular expression remembers
-    /// between rows.
+    /// Returns whether `row` passes the filter. Does not allocate, except for the cache that a
+    /// regular expression reuses between rows.
     pub fn takes<R: Row>(&self, row: &R) -> bool {
         debug_assert_eq!(self.kind, R::KIND, "a filter is for rows of one kind");
         self.test.holds(row)
     }
 
-    /// Whether a row costs much: it takes a regular expression.
+    /// Returns whether the filter is expensive to evaluate, that is, uses a regular expression.
     pub fn is_costly(&self) -> bool {
         self.costly
     }

@@ -1,4 +1,5 @@
-//! Makes a tree of the tokens: `not` binds tighter than `and`, `and` tighter than `or`.
+//! A recursive-descent parser for filters: `not` binds tighter than `and`, and `and` tighter than
+//! `or`.
 
 use super::lexer::{Lexer, Position, SyntaxError, Token};
 use super::syntax::{Condition, Expression, Operator, Selector};
@@ -21,10 +22,10 @@ const AFTER_SELECTOR: &[&str] = &[
     "\"not\"",
 ];
 
-/// Reads a whole text.
+/// Parses a complete filter.
 ///
 /// # Errors
-/// Where and how it breaks the grammar or one of the bounds.
+/// [`SyntaxError`] if the filter violates the grammar or exceeds a limit.
 pub(super) fn parse(text: &str) -> Result<Expression, SyntaxError> {
     let mut lexer = Lexer::new(text);
     let (token, position) = lexer.next()?;
@@ -41,7 +42,7 @@ pub(super) fn parse(text: &str) -> Result<Expression, SyntaxError> {
     }
 }
 
-/// One token ahead of what was read.
+/// Parser state, with one token of lookahead.
 struct Parser<'a> {
     lexer: Lexer<'a>,
     token: Token,
@@ -67,13 +68,14 @@ impl Parser<'_> {
     }
 
     fn not(&mut self, depth: usize) -> Result<Expression, SyntaxError> {
+        // Every recursive path passes through here, so this check bounds the stack depth.
         if depth > NESTING_MAX {
             let text = format!("nested more than {NESTING_MAX} deep");
             return Err(SyntaxError::other(self.position, text));
         }
         if self.is_word("not") {
             let word = self.advance()?;
-            // Only then can it be the name of a field.
+            // `not` is a field name only if `==` or `!=` follows.
             if !matches!(self.token, Token::Equal | Token::NotEqual) {
                 return Ok(Expression::Not(Box::new(self.not(depth + 1)?)));
             }
@@ -92,7 +94,7 @@ impl Parser<'_> {
         Ok(inner)
     }
 
-    /// The rest of a condition that begins with `first`.
+    /// Parses the rest of a condition whose first token is `first`.
     fn condition(&mut self, first: Token) -> Result<Expression, SyntaxError> {
         self.conditions += 1;
         if self.conditions > CONDITIONS_MAX {
@@ -121,6 +123,7 @@ impl Parser<'_> {
             return Ok(condition(parts, Operator::Empty, negated));
         }
         let negated = self.takes_word("not")?;
+        // Before `in`, the path is a bare value rather than a selector.
         if self.is_word("in") && !indexed {
             return self.in_selector(parts.join("."), negated);
         }
@@ -137,7 +140,8 @@ impl Parser<'_> {
         Err(SyntaxError::expected(self.position, AFTER_SELECTOR))
     }
 
-    /// Takes an optional `not`, which `word` must follow. Returns whether there was one.
+    /// Consumes an optional `not` and checks that `word` follows. Returns whether `not` was
+    /// present.
     fn negation_before(&mut self, word: &str) -> Result<bool, SyntaxError> {
         let negated = self.takes_word("not")?;
         if self.is_word(word) {
@@ -152,7 +156,7 @@ impl Parser<'_> {
         Err(SyntaxError::expected(self.position, words))
     }
 
-    /// `in` and the selector after it.
+    /// Parses `in` and the selector after it.
     fn in_selector(&mut self, value: String, negated: bool) -> Result<Condition, SyntaxError> {
         self.advance()?;
         let start = self.position;
@@ -175,7 +179,7 @@ impl Parser<'_> {
         Ok(value)
     }
 
-    /// Goes on from what a condition can begin with.
+    /// Consumes the current token, which must be able to start a condition.
     fn advance_from_operand(&mut self) -> Result<Token, SyntaxError> {
         match self.token {
             Token::Path { .. } | Token::Number(_) | Token::Text(_) => self.advance(),
@@ -187,7 +191,7 @@ impl Parser<'_> {
         matches!(&self.token, Token::Path { parts, .. } if *parts == [word])
     }
 
-    /// Goes on if `word` is next; whether it was.
+    /// Consumes `word` if it is next, and returns whether it was.
     fn takes_word(&mut self, word: &str) -> Result<bool, SyntaxError> {
         let is_next = self.is_word(word);
         if is_next {
@@ -196,7 +200,7 @@ impl Parser<'_> {
         Ok(is_next)
     }
 
-    /// Goes on by one token and gives the one before.
+    /// Advances by one token and returns the consumed token.
     fn advance(&mut self) -> Result<Token, SyntaxError> {
         let (token, position) = self.lexer.next()?;
         self.position = position;

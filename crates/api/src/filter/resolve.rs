@@ -1,4 +1,4 @@
-//! Ties an expression to the fields of a kind of row.
+//! Binds an expression to the fields of one kind of row.
 
 use std::num::IntErrorKind;
 
@@ -9,10 +9,10 @@ use super::field::{Kind, RowKind, SelectorTarget};
 use super::syntax::{self, Expression, Operator};
 use super::{EXPRESSIONS_MAX, Filter, FilterError};
 
-/// Checks each condition against the field that it selects.
+/// Type-checks each condition against the field that it selects.
 ///
 /// # Errors
-/// The first condition that does not suit the rows.
+/// [`FilterError`] for the first condition that is invalid for this kind of row.
 pub(super) fn resolve(expression: &Expression, kind: RowKind) -> Result<Filter, FilterError> {
     let expressions = 0;
     let mut resolver = Resolver { kind, expressions };
@@ -23,7 +23,7 @@ pub(super) fn resolve(expression: &Expression, kind: RowKind) -> Result<Filter, 
 
 struct Resolver {
     kind: RowKind,
-    /// Regular expressions so far.
+    /// Number of regular expressions compiled so far.
     expressions: usize,
 }
 
@@ -93,7 +93,7 @@ impl Resolver {
     }
 }
 
-/// A whole number as Go writes it: with a sign, and in any of its bases.
+/// Parses an integer in Go's syntax, with an optional sign and base prefix.
 fn integer(text: &str) -> Result<i64, String> {
     let (sign, digits) = match text.as_bytes().first() {
         Some(b'+' | b'-') => text.split_at(1),
@@ -107,7 +107,7 @@ fn integer(text: &str) -> Result<i64, String> {
         _ => (10, digits),
     };
     let reason = |reason: &str| Err(format!("strconv.ParseInt: parsing {text:?}: {reason}"));
-    // A second sign would be taken for one of the number's own.
+    // `from_str_radix` would accept a sign in this position.
     if digits.starts_with(['+', '-']) {
         return reason("invalid syntax");
     }
@@ -120,7 +120,7 @@ fn integer(text: &str) -> Result<i64, String> {
     }
 }
 
-/// A boolean as Go reads it.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 fn switch(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),

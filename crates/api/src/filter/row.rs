@@ -1,5 +1,5 @@
-//! Rows as filters see them: values borrowed from the catalog, and from this agent's own services
-//! and checks.
+//! Rows as filters see them: values borrowed from the catalog or from this agent's own services and
+//! checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,15 +12,16 @@ use herald_types::{
 /// The value of a field.
 #[derive(Clone, Copy, Debug)]
 pub enum Value<'a> {
-    /// A text.
+    /// A string.
     Text(&'a str),
-    /// An address or id as text; the longest is an IPv6 address with an embedded IPv4 one.
+    /// An address or ID formatted inline. The longest is an IPv6 address with an embedded IPv4
+    /// address.
     Short(ShortText<45>),
     /// A number.
     Number(i64),
-    /// Yes or no.
+    /// A boolean.
     Switch(bool),
-    /// Several texts.
+    /// A list of strings.
     Texts(&'a [Arc<str>]),
     /// Metadata.
     Meta(&'a Meta),
@@ -30,12 +31,12 @@ pub enum Value<'a> {
     Addresses(&'a BTreeMap<Box<str>, Address>),
     /// Addresses with ports by label.
     Places(&'a TaggedAddresses),
-    /// A list of which only this is known here: whether it has no elements.
+    /// A list of which filters can only test whether it is empty.
     List {
-        /// No elements.
+        /// Whether the list is empty.
         is_empty: bool,
     },
-    /// No such field.
+    /// The row has no such field.
     Nothing,
 }
 
@@ -67,7 +68,7 @@ pub struct MemberRow<'a>(pub &'a Member);
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceRow<'a>(pub &'a Service);
 
-/// A check with name and tags of the instance it belongs to.
+/// A check, with the name and tags of the instance that it belongs to.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckRow<'a> {
     /// Name of its node.
@@ -80,7 +81,8 @@ pub struct CheckRow<'a> {
     pub service_tags: &'a [Arc<str>],
 }
 
-/// A check of the catalog: of `owner`, or of the node itself.
+/// Returns the row for a catalog check, which belongs to `owner` or, if that is `None`, to the
+/// node.
 pub fn check_row<'a>(
     node: &'a NodeEntry,
     check: &'a Check,
@@ -104,12 +106,12 @@ pub struct CatalogRow<'a> {
     pub service: ServiceRow<'a>,
 }
 
-/// An instance with its node and the checks that decide about it, as in `health/service`.
+/// An instance with its node and the checks that determine its health, as in `health/service`.
 #[derive(Clone, Copy, Debug)]
 pub struct HealthRow<'a> {
     /// The node with its checks.
     pub node: &'a NodeEntry,
-    /// The instance with its own.
+    /// The instance with its own checks.
     pub instance: &'a Instance,
     /// Their datacenter.
     pub datacenter: &'a Datacenter,

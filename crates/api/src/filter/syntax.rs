@@ -1,4 +1,4 @@
-//! The tree of an expression as written, before its selectors are known to exist.
+//! The syntax tree of a filter, before its selectors are resolved.
 
 /// An expression over conditions of type `C`. A group in parentheses stays a node of its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -7,7 +7,7 @@ pub(super) enum Expression<C = Condition> {
     All(Vec<Self>),
     /// Joined by `or`: two or more.
     Any(Vec<Self>),
-    /// `not` before it.
+    /// Negated by `not`.
     Not(Box<Self>),
     /// One condition.
     Condition(C),
@@ -18,11 +18,11 @@ pub(super) enum Expression<C = Condition> {
 pub(super) struct Condition {
     pub(super) selector: Selector,
     pub(super) operator: Operator,
-    /// Whether the opposite is asked for.
+    /// Whether the operator is negated.
     pub(super) negated: bool,
 }
 
-/// Names of fields and keys, from the outside in; never empty.
+/// A path of field names and keys, outermost first. Never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Selector(pub(super) Vec<String>);
 
@@ -40,7 +40,7 @@ pub(super) enum Operator {
 }
 
 impl Operator {
-    /// The operator's name in the errors of the reference.
+    /// Returns the operator's name as it appears in Consul's error messages.
     pub(super) fn name(&self, negated: bool) -> &'static str {
         match (self, negated) {
             (Self::Equal(_), false) => "Equal",

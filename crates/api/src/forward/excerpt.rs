@@ -1,4 +1,4 @@
-//! Fetches a part of the catalog from the servers.
+//! Fetches part of the catalog from the servers.
 
 use futures_util::future::select_all;
 
@@ -11,7 +11,7 @@ use crate::methods::{catalog, health, internal};
 use crate::wire::{NodeRequest, QueryMeta, Rows, decode, encode, read_answer};
 use crate::{MethodError, Read as _, ReadMeta};
 
-/// A part of the catalog.
+/// The part of the catalog to fetch.
 #[derive(Clone, Copy, Debug)]
 pub enum Excerpt<'a> {
     /// All nodes, services and checks.
@@ -23,7 +23,7 @@ pub enum Excerpt<'a> {
 }
 
 impl<'a> Excerpt<'a> {
-    /// Gives the name of the node; empty for all nodes.
+    /// Returns the node's name, or an empty string for all nodes.
     pub fn node(self) -> &'a str {
         match self {
             Self::All => "",
@@ -33,8 +33,8 @@ impl<'a> Excerpt<'a> {
 }
 
 impl Remote {
-    /// Fetches the whole catalog, with the index and the long poll of its services and nodes. Checks
-    /// change too often to fetch everything for each, unless the read `sees_checks`.
+    /// Fetches the whole catalog, blocking on the index of its services and nodes. Checks change
+    /// too often to refetch everything each time, so they count only if the read depends on them.
     pub(crate) async fn all_instances(
         &self,
         context: &RequestContext,
@@ -49,13 +49,14 @@ impl Remote {
         let polls = methods
             .iter()
             .map(|it| Box::pin(self.index_of(context, it)));
+        // Block until any one list changes, then read the other indexes without blocking.
         let (first, place, _) = select_all(polls).await;
         let mut index = first?;
         methods.remove(place);
         for other in methods {
             index = index.max(self.index_of(&at_once, other).await?);
         }
-        // The rows come last, so that they are at least as new as the index.
+        // Fetch the rows last, so that they are at least as new as the index.
         let (fragment, meta) = self.fragment(&at_once, Excerpt::All).await?;
         Ok((
             State::of(fragment.finish(index), index),
@@ -63,7 +64,7 @@ impl Remote {
         ))
     }
 
-    /// Makes a state of the servers' rows for `excerpt`.
+    /// Fetches part of the catalog and builds a state from it.
     pub(crate) async fn excerpt(
         &self,
         context: &RequestContext,

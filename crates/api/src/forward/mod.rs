@@ -1,14 +1,16 @@
-//! Forwards calls: from a client agent to its servers, and from a server to another datacenter. A read
-//! keeps its selectors.
+//! Forwards calls from a client agent to its servers, and from a server to a remote datacenter. A
+//! forwarded read retains its selectors.
 //!
-//! Owns when a call is repeated; `servers` has the connections. `excerpt` and `picture` make fragments of the catalog from answers, for
-//! the agent's own parts and for DNS.
+//! This module decides when to retry; `servers` holds the connections. `catalog_fetch` and
+//! `view_fetch` turn responses into catalog fragments, for the agent's own components and for DNS
+//! respectively.
 //!
-//! **Invariant**: a read is repeated at another server when its connection breaks, a write only
-//! where nothing was sent or no leader took it.
-//! **Invariant**: the index of an answer is that of the servers.
+//! **Invariant**: a read is retried on another server when its connection breaks. A write is
+//! retried only if nothing was sent or no leader accepted it.
 //!
-//! Source: what agents of Consul were seen to call.
+//! **Invariant**: a response carries the servers' index.
+//!
+//! Source: calls observed from Consul agents.
 
 mod excerpt;
 mod picture;
@@ -35,21 +37,21 @@ use herald_base::clock;
 use herald_rpc::{CallError, Caller, CallerError};
 use herald_types::{Consistency, Datacenter, Index, RequestContext};
 
-/// Longest time for a call that does not block, the wait for a leader included.
+/// Timeout of a non-blocking call, including the wait for a leader.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest time for a read in another datacenter, besides the wait of a long poll.
+/// Timeout of a read in a remote datacenter, on top of a blocking query's wait.
 const WAN_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after which such a read also goes to a second server, unless it is a long poll.
+/// Delay after which a non-blocking remote read is also sent to a second server.
 const HEDGE: Duration = Duration::from_secs(1);
-/// Pause before a read is repeated that a server of Consul could not pass on to its leader.
+/// Delay before retrying a read that a Consul server could not forward to its leader.
 const LOST_LEADER_PAUSE: Duration = Duration::from_millis(250);
 
-/// The servers with what this agent knows of itself.
+/// A client that forwards calls to the servers of one datacenter.
 #[derive(Clone, Debug)]
 pub(super) struct Remote {
     pub(super) servers: Servers,
     config: Arc<Config>,
-    /// The other datacenter that views read from.
+    /// The remote datacenter that views read from, if any.
     viewed: Option<Datacenter>,
 }
 
@@ -62,7 +64,7 @@ impl Remote {
         }
     }
 
-    /// Makes it the source of the views of another datacenter.
+    /// Makes this the source for the views of a remote datacenter.
     pub(super) fn viewing(self, datacenter: Datacenter) -> Self {
         Self {
             viewed: Some(datacenter),
@@ -70,22 +72,22 @@ impl Remote {
         }
     }
 
-    /// Number of servers that can be asked.
+    /// Returns the number of servers that can be called.
     pub(super) fn known(&self) -> usize {
         self.servers.len()
     }
 
-    /// Lists the living servers by address.
+    /// Returns the addresses of the live servers.
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
         self.servers.rotation.all()
     }
 
-    /// Whether the servers may be Consul's.
+    /// Returns whether the servers may run Consul.
     pub(super) fn asks_consul(&self) -> bool {
         self.servers.has_consul()
     }
 
-    /// Forwards a read, which is a long poll if the context has an index.
+    /// Forwards a read, as a blocking query if the context has an index.
     pub(super) async fn read(
         &self,
         context: &RequestContext,
@@ -100,7 +102,7 @@ impl Remote {
         };
         let asked = servers.rotation.first();
         let answer = self.ask(caller, context, wait, method, request).await?;
-        // A server without a leader sees no change, so the caller's next query goes to another one.
+        // A server without a leader sees no changes, so send the caller's next query elsewhere.
         if let Some(server) = asked.filter(|_| is_stale && !wait.is_zero())
             && servers.reach != Reach::Relayed
             && decode::<QueryMeta<'_>>(&answer).is_ok_and(|meta| !meta.known_leader)
@@ -110,7 +112,7 @@ impl Remote {
         Ok(answer)
     }
 
-    /// Sends a read to one server, and to no other after a failure.
+    /// Sends a read to one specific server, without failing over.
     pub(super) async fn read_at(
         &self,
         server: SocketAddr,
@@ -118,7 +120,7 @@ impl Remote {
         method: &str,
         request: &[u8],
     ) -> Result<Vec<u8>, MethodError> {
-        // A short wait: the caller may give up, and the server then still holds the call.
+        // Keep the wait short: if the caller gives up, the server still holds the call.
         let header = Header::new(
             context,
             self.config.datacenter_of(context),
@@ -151,7 +153,7 @@ impl Remote {
         Ok(self.servers.calls.call(method, &request, deadline).await?)
     }
 
-    /// Sends a read. In another datacenter, a second server gets it too if the first one is slow.
+    /// Sends a read. In a remote datacenter, hedges with a second server if the first is slow.
     async fn ask(
         &self,
         caller: &Caller,
@@ -176,6 +178,7 @@ impl Remote {
         if let Ok(answer) = tokio::time::timeout(patience, &mut first).await {
             return answer;
         }
+        // Rotate the slow server away, so that the second attempt goes to another one.
         rotation.failed(server);
         let second = Box::pin(ask(limit.saturating_sub(patience)));
         match select(first, second).await {
@@ -186,7 +189,7 @@ impl Remote {
         }
     }
 
-    /// Sends a read, and again to the next server whenever its connection breaks.
+    /// Sends a read, and retries on the next server whenever the connection breaks.
     async fn ask_in_turn(
         &self,
         caller: &Caller,
@@ -199,7 +202,7 @@ impl Remote {
         // Servers add up to a sixteenth of jitter.
         let deadline = until + wait / 16 + limit;
         let request = || {
-            // Each server in turn gets what is left of the wait.
+            // Each attempt gets the remainder of the wait.
             let left = until.saturating_duration_since(clock::now());
             let mut header = Header::new(context, self.config.datacenter_of(context), left);
             header.shared.has_crossed = self.servers.reach == Reach::Wan;
@@ -234,7 +237,7 @@ impl Remote {
     }
 }
 
-/// Longest time for an answer, besides the wait of a long poll.
+/// Returns the timeout of a call, excluding the wait of a blocking query.
 fn timeout(context: &RequestContext, most: Duration) -> Duration {
     context.deadline.unwrap_or(most).min(most)
 }

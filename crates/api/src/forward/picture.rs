@@ -1,4 +1,4 @@
-//! Reads one service, node or address from the servers, for the views of DNS.
+//! Fetches one service, node or address from the servers, to update the DNS views.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::wire::{
 };
 use crate::{MethodError, Read as _, ReadMeta};
 
-/// Time without heartbeats after a server has refused one, as earlier releases of herald do.
+/// How long to suspend heartbeats after a server rejects one, as earlier herald releases do.
 const HEARTBEAT_RETRY: Duration = Duration::from_secs(300);
 
 impl Source for Remote {
@@ -30,7 +30,8 @@ impl Source for Remote {
             let picture = self.picture_of(wanted, how).await?;
             let missing = picture.content.is_none() && !how.follows;
             if missing && !picture.follows && how.consistency == Consistency::Stale {
-                // A server that is cut off from the others does not know what is missing.
+                // A partitioned server cannot know that a name does not exist, so confirm with the
+                // leader.
                 let fresh = ReadOptions {
                     consistency: Consistency::Default,
                     ..how.clone()
@@ -42,7 +43,7 @@ impl Source for Remote {
     }
 
     fn take_moved(&self) -> bool {
-        // The views of the own datacenter take it.
+        // Leave the flag for the views of the local datacenter to consume.
         self.servers.reach != Reach::Relayed && self.servers.rotation.take_moved()
     }
 
@@ -85,7 +86,8 @@ impl Remote {
             .await
         {
             Ok(body) => Ok(empty_picture(decode(&body)?).of(Some(Content::Response(body.into())))),
-            // The token or the prepared query is gone. Its response must not outlive it.
+            // The token or the prepared query was deleted, and the cached response must not outlive
+            // it.
             Err(error)
                 if how.follows && (error.is_denied() || matches!(error, MethodError::Query(_))) =>
             {
@@ -131,8 +133,9 @@ impl Remote {
         Ok(picture.of(node.map(Content::Node)))
     }
 
-    /// Finds the owner of an address: the first node by name, else a service one of whose instances has it.
-    /// Servers look for it, so that not all that they have travels. Never waits.
+    /// Finds the owner of an address: the first node by name, or else a service with an instance at
+    /// that address. The servers filter, so that their whole catalog is not transferred. Never
+    /// blocks.
     async fn picture_owner(&self, ip: IpAddr, how: &ReadOptions) -> Result<Picture, MethodError> {
         let how = &ReadOptions {
             index: Index::ZERO,
@@ -215,14 +218,14 @@ impl Remote {
         let octets = answer.ok()?;
         let picture = empty_picture(decode(&octets).ok()?);
         if picture.last_contact > CONTACT_MAX {
-            // That is longer than an election takes: the others may have a leader.
+            // That is longer than an election takes, so the other servers may have a leader.
             servers.rotation.failed(server);
         }
         Some(picture)
     }
 }
 
-/// Makes a picture of what a server says about its answer.
+/// Creates an update with a response's metadata and no content.
 fn empty_picture(meta: QueryMeta<'_>) -> Picture {
     let meta = ReadMeta::from(meta);
     Picture {
@@ -233,7 +236,7 @@ fn empty_picture(meta: QueryMeta<'_>) -> Picture {
     }
 }
 
-/// Requests the rows in which `field` is this address. An IPv4 address mapped to IPv6 counts too.
+/// Encodes a request for the rows whose `field` equals `ip`, or its IPv4-mapped IPv6 form.
 fn with_address(ip: IpAddr, field: &str) -> Vec<u8> {
     let mut request = DatacenterRequest::default();
     request.options.filter = match ip {

@@ -1,17 +1,17 @@
-//! Decides whether a read is sent again after its connection broke.
+//! Decides whether to retry a read after its connection broke.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Longest time for which connections may break in a row. With the wait for a leader that may follow,
+/// Maximum duration of a run of broken connections. Together with a subsequent wait for a leader,
 /// it stays below the default lock-delay of 15 s.
 const MAX_FAILING: Duration = Duration::from_secs(5);
-/// A call that lasts longer was blocking at a healthy server: one without a leader fails it after 7 s,
-/// and a silent one after 2 s.
+/// A call that lasts longer than this was blocking on a healthy server: a leaderless server fails a
+/// call after 7 s, and an unresponsive one after 2 s.
 const HEALTHY_AFTER: Duration = Duration::from_secs(10);
 
-/// The broken connections of one read, since it last had a healthy server.
+/// Counts the broken connections of one read since it last reached a healthy server.
 #[derive(Debug, Default)]
 pub(super) struct Retries {
     count: usize,
@@ -19,7 +19,8 @@ pub(super) struct Retries {
 }
 
 impl Retries {
-    /// Counts a call that was `sent` and broke `now`. Returns whether to try another one of `servers`.
+    /// Records a call that was `sent` and failed `now`. Returns whether to try another of the
+    /// `servers`.
     pub(super) fn allow(&mut self, servers: usize, sent: Instant, now: Instant) -> bool {
         if now > sent + HEALTHY_AFTER {
             *self = Self::default();
@@ -33,7 +34,7 @@ impl Retries {
 mod tests {
     use super::*;
 
-    /// Gives the verdicts on calls that follow each other and last so many seconds.
+    /// Returns the retry decisions for consecutive calls that last the given numbers of seconds.
     fn verdicts<const N: usize>(servers: usize, calls: [u64; N]) -> [bool; N] {
         let (mut retries, mut now) = (Retries::default(), herald_base::clock::now());
         calls.map(|seconds| {

@@ -1,4 +1,4 @@
-//! The servers of one datacenter that an agent calls, and its connections with them.
+//! The servers of one datacenter that an agent calls, and its connections to them.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,59 +14,60 @@ use herald_base::task::Tasks;
 use herald_rpc::{Blame, Caller, Pool, PoolConfig, Rotation};
 use herald_types::{Consistency, Datacenter};
 
-/// Reads that keep views current, at a time.
+/// Maximum number of concurrent blocking queries that keep views up to date.
 const FOLLOWS_MAX: usize = 1_024;
-/// The same for a client agent's views of all other datacenters.
+/// The same limit for a client agent's views of all remote datacenters together.
 const RELAYED_FOLLOWS_MAX: usize = 2_000;
-/// Long polls at one server of another datacenter. A server takes 4,096 streams on one mux.
+/// Maximum number of blocking queries per remote server. A server accepts 4,096 streams on one mux.
 const WAN_WAITS_MAX: usize = 2_800;
-/// Longest wait for a connection with another datacenter.
+/// Timeout for connecting to a server in a remote datacenter.
 const WAN_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Silence after which a server of another datacenter is pinged. It is given up after twice as long again.
+/// Idle time after which a remote server is pinged. The ping times out after twice this time.
 const WAN_PING_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for which a datacenter counts as unreachable after a call has failed at all of its servers.
+/// How long a datacenter counts as unreachable after a call has failed on all of its servers.
 const UNREACHABLE: Duration = Duration::from_secs(5);
 
-/// The way from this agent to the state that answers.
+/// How calls get from this agent to the state that answers them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reach {
-    /// The servers have it, and are of this datacenter.
+    /// The servers are in this datacenter and hold the state.
     Local,
-    /// The servers are of this datacenter, and pass each call on to another one.
+    /// The servers are in this datacenter and relay each call to another one.
     Relayed,
-    /// The servers have it, and are of another datacenter.
+    /// The servers are in a remote datacenter and hold the state.
     Wan,
 }
 
-/// The servers that an agent calls. Clones lead to the same servers.
+/// The servers that an agent calls. Clones share the server list and connections.
 #[derive(Clone, Debug)]
 pub struct Servers {
     pub(super) reach: Reach,
     pub(super) rotation: Arc<Rotation>,
-    /// For calls that are answered at once.
+    /// For non-blocking calls.
     pub(super) calls: Caller,
-    /// For reads that wait: they take their places for long.
+    /// For blocking queries, which hold their permits for a long time.
     pub(super) waits: Caller,
-    /// For those of them that are not stale, in the same places.
+    /// For blocking queries that are not stale. Shares the same permits.
     pub(super) fresh_waits: Caller,
-    /// For the reads that keep views current: there may be very many of them, and they must not keep
-    /// those of clients waiting.
+    /// For the blocking queries that keep views up to date. There can be very many, and they must
+    /// not delay clients' queries.
     pub(super) follows: Caller,
-    /// From when on heartbeats are sent; `None` where the servers take none.
+    /// The earliest time to send a heartbeat, or `None` if the servers do not support them.
     pub(super) heartbeats_from: Arc<ArcSwapOption<Instant>>,
     has_consul: Arc<AtomicBool>,
-    /// The last read that failed at all servers.
+    /// The last read that failed on all servers.
     failure: Arc<ArcSwapOption<(Instant, Consistency)>>,
 }
 
 impl Servers {
-    /// Starts without servers: see [`Servers::set`].
+    /// Creates an empty server list; see [`Servers::set`].
     pub fn new(config: &PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         let pool = Pool::new(config.clone(), metrics, tasks);
         Self::on(&pool, Arc::default(), Reach::Local)
     }
 
-    /// Starts without servers, for calls to another datacenter. Silence is found out in seconds there.
+    /// Creates an empty server list for a remote datacenter, with timeouts that detect an
+    /// unresponsive server within seconds.
     pub fn of_datacenter(
         datacenter: &Datacenter,
         config: &PoolConfig,
@@ -85,8 +86,8 @@ impl Servers {
         )
     }
 
-    /// Gives the same servers for calls that they pass on. Those have places of their own, so that a
-    /// silent datacenter keeps no local call waiting.
+    /// Returns a handle to the same servers for calls that they relay. It has its own permits, so
+    /// that an unresponsive datacenter cannot delay local calls.
     pub(crate) fn as_relays(&self) -> Self {
         Self {
             has_consul: Arc::clone(&self.has_consul),
@@ -98,7 +99,8 @@ impl Servers {
         }
     }
 
-    /// All calls share one mux with each server: servers bound the connections of an address.
+    /// Builds the callers on one pool. They share one mux per server, because servers limit
+    /// connections per address.
     fn on(pool: &Pool, rotation: Arc<Rotation>, reach: Reach) -> Self {
         let usual = pool.streams_max();
         let (blame, waits_max, follows_max) = match reach {
@@ -121,9 +123,9 @@ impl Servers {
         }
     }
 
-    /// Sets the living and the failed servers, as gossip knows them. A call that waits for one
-    /// of the failed ones ends. Those of another datacenter are still called, after all others: gossip
-    /// takes up to a minute to find that they are back.
+    /// Sets the live and the failed servers as gossip reports them, and aborts calls waiting on a
+    /// failed one. Failed servers of a remote datacenter are still tried last, because gossip takes
+    /// up to a minute to notice their return.
     pub fn set(&self, servers: &[SocketAddr], failed: &[SocketAddr]) {
         if self.reach == Reach::Wan {
             self.rotation.set(&[servers, failed].concat());
@@ -136,7 +138,7 @@ impl Servers {
         }
     }
 
-    /// Sets whether a server of Consul is among them. Default: none is.
+    /// Sets whether any of the servers runs Consul. Default: false.
     pub fn set_consul(&self, has_consul: bool) {
         self.has_consul.store(has_consul, Ordering::Relaxed);
         self.heartbeats_from
@@ -147,12 +149,13 @@ impl Servers {
         self.has_consul.load(Ordering::Relaxed)
     }
 
-    /// Notes that no server has answered a read of this consistency.
+    /// Records that a read with this consistency failed on all servers.
     pub(crate) fn note_failure(&self, consistency: Consistency) {
         self.failure.store(Some((clock::now(), consistency).into()));
     }
 
-    /// Whether such a read has failed a moment ago. Servers without a leader still answer stale ones.
+    /// Returns whether a comparable read failed recently. Servers without a leader still answer
+    /// stale reads.
     pub(crate) fn has_just_failed(&self, consistency: Consistency) -> bool {
         self.failure
             .load()
@@ -163,17 +166,18 @@ impl Servers {
             })
     }
 
-    /// Number of servers.
+    /// Returns the number of servers.
     pub fn len(&self) -> usize {
         self.rotation.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no servers.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Returns to the preferred server every few minutes, so that agents stay spread over servers.
+    /// Starts a task that returns to the preferred server every few minutes, so that agents stay
+    /// balanced across servers.
     pub fn keep_spread(&self, tasks: &Tasks) {
         self.calls.keep_spread(tasks);
     }

@@ -1,4 +1,4 @@
-//! `Catalog`: nodes and services as registered.
+//! `Catalog.*` reads: nodes and services as registered.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::wire::{
     ServiceRequest, Text,
 };
 
-/// Lists the names of the datacenters, the nearest first.
+/// Lists the datacenter names, nearest first.
 #[derive(Debug)]
 pub struct ListDatacenters;
 
@@ -74,9 +74,10 @@ impl Read for ListNodes {
     }
 }
 
-/// Maps each service to its distinct tags, in another order after each change.
+/// Maps each service to its distinct tags. The order of the services rotates with each change.
 ///
-/// A filter is one on the rows of [`ServiceNodes`]: it leaves the services and tags of matching instances.
+/// A filter applies to the rows of [`ServiceNodes`], and selects the services and tags of matching
+/// instances.
 #[derive(Debug)]
 pub struct ListServices(Selection);
 
@@ -158,7 +159,7 @@ impl Read for ServiceList {
     }
 }
 
-/// Lists the instances of a service, or those of all services with an address.
+/// Lists the instances of a service, or all instances that have a given address.
 #[derive(Debug)]
 pub struct ServiceNodes {
     service: OneService,
@@ -223,7 +224,7 @@ impl Read for ServiceNodes {
     }
 }
 
-/// Gives a node with its services by id, or nil.
+/// Returns a node with its services by ID, or nil.
 #[derive(Debug)]
 pub struct NodeServices(OneNode);
 
@@ -261,7 +262,7 @@ impl Read for NodeServices {
     }
 }
 
-/// Gives a node with a list of its services; both are nil if there is no such node.
+/// Returns a node with a list of its services. Both are nil if the node does not exist.
 #[derive(Debug)]
 pub struct NodeServiceList(OneNode);
 
@@ -298,7 +299,7 @@ impl Read for NodeServiceList {
     }
 }
 
-/// Lists the services behind a gateway: none, since herald has no gateways.
+/// Lists the services behind a gateway. Always empty, since herald has no gateways.
 #[derive(Debug)]
 pub(crate) struct GatewayServices;
 

@@ -1,4 +1,4 @@
-//! `Internal.Failovers`: tells client agents which names fail over, and to where.
+//! `Internal.Failovers`: tells client agents which services fail over, and to which datacenters.
 
 use std::time::Duration;
 
@@ -14,15 +14,16 @@ use crate::methods::redact::reads_service;
 use crate::wire::{DatacenterRequest, ServiceRequest, Text, record};
 use crate::{Api, Grants, HealthFilter, MethodError};
 
-/// Longest wait for one datacenter, as DNS has it.
+/// Timeout for one datacenter, the same as in DNS.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 record! {
-    /// A service in lower case, and the datacenters that answer its name while it has no instance up.
+    /// A service name in lower case, and the datacenters that serve it while it has no eligible
+    /// local instance.
     FailoverRecord<'a> {
         "Name" name: Text<'a>,
         "Datacenters" datacenters: Text<'a>,
-        // The first of them that has an instance up. Only the overview tells it.
+        // The first of them that has an eligible instance. Set only in the overview.
         "AnsweredBy" answered_by: String [later] => omit_zero,
     }
 }
@@ -44,7 +45,8 @@ impl Row for FailoverRecord<'_> {
 }
 
 impl Api {
-    /// Fills in which datacenter answers each of these names now, if any does within a second.
+    /// Sets `answered_by` of each record to the first datacenter that reports an eligible instance
+    /// within a second.
     pub async fn find_answering(&self, caller: &RequestContext, names: &mut [FailoverRecord<'_>]) {
         let mut searches = Vec::new();
         for name in names {
@@ -61,7 +63,7 @@ impl Api {
         join_all(searches).await;
     }
 
-    /// Gives `datacenter` back if it has an instance of `service` that DNS would answer.
+    /// Returns `datacenter` if it has an instance of `service` that DNS would return.
     async fn if_it_answers(
         &self,
         caller: &RequestContext,
@@ -86,7 +88,7 @@ impl Api {
     }
 }
 
-/// Lists the services whose names fail over.
+/// Lists the services that have a failover policy.
 #[derive(Debug)]
 pub(crate) struct List;
 

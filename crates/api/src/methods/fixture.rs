@@ -1,4 +1,5 @@
-//! Methods on a catalog in memory and pools on loopback, and recorded calls to compare them with.
+//! Test fixtures: a server with an in-memory catalog and loopback pools, and recorded calls to
+//! compare against.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -23,13 +24,13 @@ use super::Methods;
 use crate::wire::{Decode, Encode};
 use crate::{Api, Config};
 
-/// The server of the recordings.
+/// The server address in the recordings.
 const SERVER: &str = "127.0.0.81:27300";
 
-/// Methods of a server `rsrv` in `dc1`.
+/// A server named `rsrv` in `dc1`.
 pub(super) struct Fixture {
     pub(super) methods: Methods,
-    /// Keeps the tasks of the pools.
+    /// Keeps the pools' tasks alive.
     tasks: Tasks,
 }
 
@@ -38,7 +39,7 @@ impl Fixture {
         Self::of_datacenter("dc1").await
     }
 
-    /// The same server under the name of another datacenter.
+    /// Creates the same server in another datacenter.
     pub(super) async fn of_datacenter(datacenter: &str) -> Self {
         let (writer, reader) = open_server();
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
@@ -55,7 +56,7 @@ impl Fixture {
         }
     }
 
-    /// Another agent in the LAN pool, once the server knows it.
+    /// Adds an agent to the LAN pool and waits until the server knows it.
     pub(super) async fn with_agent(self, name: &str) -> Self {
         let lan = &self.methods.membership.lan;
         let agent = pool(Scope::Lan, name, Ipv4Addr::LOCALHOST, &self.tasks);
@@ -69,7 +70,7 @@ impl Fixture {
         self
     }
 
-    /// One more agent at `ip` with a name that another one has, once the pool has refused it that.
+    /// Adds an agent at `ip` whose name is already taken, and waits until the pool has rejected it.
     pub(super) async fn with_namesake(self, name: &str, ip: Ipv4Addr) -> Self {
         let lan = &self.methods.membership.lan;
         let agent = pool(Scope::Lan, name, ip, &self.tasks);
@@ -81,7 +82,7 @@ impl Fixture {
         self
     }
 
-    /// Calls as a peer with a certificate.
+    /// Calls a method as a peer with a verified certificate.
     pub(super) async fn call(&self, method: &str, body: &[u8]) -> CallResult {
         self.call_as(true, method, body).await
     }
@@ -97,7 +98,7 @@ impl Fixture {
         self.methods.call(call).await
     }
 
-    /// Calls from another address.
+    /// Calls a method from the address `ip`.
     pub(super) async fn call_from(&self, ip: Ipv4Addr, method: &str, body: &[u8]) -> CallResult {
         let call = Call {
             method,
@@ -108,7 +109,7 @@ impl Fixture {
         self.methods.call(call).await
     }
 
-    /// Calls with a request, for an answer that must be a result.
+    /// Encodes `request` and calls a method. Panics if the call fails.
     pub(super) async fn ask(&self, method: &str, request: &impl Encode) -> Vec<u8> {
         let answer = self.call(method, &written(request)).await;
         answer.unwrap_or_else(|fault| panic!("{method}: {fault}"))
@@ -164,27 +165,28 @@ pub(super) fn read<'a, T: Decode<'a>>(octets: &'a [u8]) -> T {
 
 /// A recorded call.
 pub(super) struct Recorded {
-    /// Its place among the calls of the caller.
+    /// The call's sequence number.
     pub(super) sequence: u64,
     pub(super) method: String,
     pub(super) request: Vec<u8>,
-    /// What the caller said that it could not; empty for a result.
+    /// The error that the server returned; empty on success.
     pub(super) error: String,
     pub(super) response: Vec<u8>,
-    /// Whether the server had access control switched on.
+    /// Whether the server had ACLs enabled.
     pub(super) guarded: bool,
-    /// Whether an agent sent it, which writes every field and in order.
+    /// Whether a real agent sent it; those write every field, in order.
     pub(super) canonical: bool,
 }
 
-/// The calls of a file below `tests/vectors/rpc`, without the snapshots, which are none.
+/// Loads the calls of a recording in `tests/vectors/rpc`, skipping snapshot connections.
 pub(super) fn recorded(file: &str) -> Vec<Recorded> {
     let entries = entries(file).into_iter();
     let calls = entries.filter(|entry| !text(entry, "method").starts_with("SNAPSHOT"));
     calls.map(|entry| Recorded::of(&entry)).collect()
 }
 
-/// The snapshot connections of a file, from after the first octet: request and answer.
+/// Loads the snapshot connections of a recording as request and response, without the protocol
+/// byte.
 pub(super) fn recorded_snapshots(file: &str) -> Vec<(Vec<u8>, Vec<u8>)> {
     let entries = entries(file).into_iter();
     let snapshots = entries.filter(|entry| text(entry, "method").starts_with("SNAPSHOT"));

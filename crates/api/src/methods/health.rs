@@ -1,4 +1,4 @@
-//! `Health`: checks, and instances with the checks that decide about them.
+//! `Health.*` reads: checks, and instances with the checks that determine their health.
 
 use herald_store::Scope;
 use herald_store::State;
@@ -16,8 +16,9 @@ use crate::wire::{CheckServiceNode, HealthCheck, NodeRequest, ServiceRequest, St
 #[derive(Debug)]
 pub struct ServiceNodes {
     service: OneService,
-    /// Whether the caller is herald. It gets instances on doubted nodes with a mark, and the time of
-    /// each instance's fault. Others get those instances only where no other one passes.
+    /// Whether the caller is a herald agent. If so, instances on unreachable nodes are returned
+    /// with a mark, and each instance with the time of its fault. Other callers get those instances
+    /// only if no other instance is passing.
     marks_doubted: bool,
 }
 
@@ -77,7 +78,7 @@ impl Read for ServiceNodes {
         })
     }
 
-    /// Servers of Consul select by health only from 1.19 on.
+    /// Consul's servers filter by health only since 1.19.
     fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
         self.service.selection.health.takes(row.status())
     }
@@ -125,7 +126,7 @@ impl Read for NodeChecks {
     }
 }
 
-/// Lists the checks of a service's instances, by node and id.
+/// Lists the checks of a service's instances, ordered by node and ID.
 #[derive(Debug)]
 pub struct ServiceChecks(OneService);
 
@@ -162,7 +163,7 @@ impl Read for ServiceChecks {
     }
 }
 
-/// Lists the checks with a status, or all for `any`. An unknown status has none.
+/// Lists the checks with a given status, or all checks for `any`. An unknown status matches none.
 #[derive(Debug)]
 pub struct ChecksInState {
     status: Result<Option<Status>, StatusError>,
@@ -208,7 +209,7 @@ impl Read for ChecksInState {
     }
 }
 
-/// Makes rows of the checks that `selection` takes, in its order.
+/// Converts the checks that `selection` matches into rows, in the selection's order.
 fn select<'a>(
     selection: &'a Selection,
     state: &State,

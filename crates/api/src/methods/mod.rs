@@ -1,4 +1,5 @@
-//! The list of methods. Each group has a file; `absent` answers for methods that herald lacks.
+//! The method table. Each group of methods has a module; `unsupported` answers for methods that
+//! herald does not implement.
 //!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 
@@ -31,7 +32,7 @@ use super::Api;
 use super::rpc::{Method, Methods, lookup, read, write};
 use super::wire::{HEARTBEAT, KEYRING_OPERATION};
 
-/// All methods. A new one is a line here.
+/// All methods. Add new ones here.
 const METHODS: &[Method] = &[
     write::<register::Register>(),
     write::<register::Deregister>(),
@@ -89,7 +90,7 @@ const METHODS: &[Method] = &[
     lookup::<status::Peers>(),
     lookup::<status::Voters>(),
     lookup::<status::Stats>(),
-    // These give no rows of the state and change none. They ask the authorizer themselves.
+    // These neither return nor change replicated state, and call the authorizer themselves.
     (HEARTBEAT, |methods, call| {
         Box::pin(status::heartbeat(methods, call))
     }),
@@ -98,7 +99,7 @@ const METHODS: &[Method] = &[
     }),
 ];
 
-/// Starts the background work of the groups on the agent of `node`. A group that has some is a line here.
+/// Starts the background tasks of the method groups on the agent of `node`.
 pub fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     coordinate::start(api, node, lan, metrics, tasks);
     session::start(api, metrics, tasks);
@@ -128,7 +129,8 @@ pub mod fuzz {
     use crate::{Read, Write};
     use herald_base::msgpack::Writer;
 
-    /// Each decodes one kind of message and encodes it again; `None` if the message is rejected.
+    /// Each function decodes one kind of message and encodes it again. Returns `None` if the
+    /// message is rejected.
     pub const CODECS: &[fn(&[u8]) -> Option<Vec<u8>>] = &[
         write_request::<register::Register>,
         write_request::<register::Deregister>,

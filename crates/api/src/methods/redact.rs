@@ -1,4 +1,5 @@
-//! Says which rows of the catalog a caller may read, and which addresses other datacenters see.
+//! Redacts catalog rows by the caller's permissions, and translates their addresses for other
+//! datacenters.
 
 use herald_types::wan_tag;
 
@@ -96,7 +97,7 @@ impl Row for NodeServices<'_> {
 impl Row for NodeServiceList<'_> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
         if !self.node.redact(grants) {
-            // A hidden node looks like a missing one.
+            // A hidden node must be indistinguishable from a missing one.
             *self = Self::default();
         }
         self.services.redact(grants)

@@ -1,6 +1,7 @@
-//! Answers a secondary datacenter of Consul that copies from its primary: herald has nothing to copy.
+//! Answers the replication calls of a Consul secondary datacenter. herald has nothing to replicate.
 //!
-//! After an error such a leader asks again and again, and logs each failure. An empty list ends that.
+//! After an error, the secondary's leader retries forever and logs each failure. An empty list
+//! stops that.
 //! Source: `tests/vectors/wan/secondary.json`.
 
 use herald_base::msgpack::Writer;
@@ -11,10 +12,10 @@ use crate::rpc::{Methods, token};
 use crate::wire::{QueryMeta, encode, with_header};
 use crate::{MethodError, Resource};
 
-/// The write by which a secondary tells its mesh gateways. It names no datacenter.
+/// The write with which a secondary reports its mesh gateways. It names no datacenter.
 const APPLY: &str = "FederationState.Apply";
 
-/// The reads, each with the key of its list. Config entries have a form of their own.
+/// The replication reads, each with the key of its list. Config entries use their own encoding.
 const LISTS: [(&str, Option<&str>); 7] = [
     ("FederationState.List", Some("States")),
     ("ConfigEntry.ListAll", None),
@@ -25,7 +26,7 @@ const LISTS: [(&str, Option<&str>); 7] = [
     ("ACL.RoleList", Some("Roles")),
 ];
 
-/// Answers a call, if it is one of a secondary.
+/// Handles a replication call from a secondary. Returns `None` for any other call.
 pub(super) async fn answer(methods: &Methods, call: Call<'_>) -> Option<CallResult> {
     if call.method == APPLY {
         let context = RequestContext {
@@ -38,7 +39,8 @@ pub(super) async fn answer(methods: &Methods, call: Call<'_>) -> Option<CallResu
         return Some(allowed.map(|_| encode(&true)).map_err(Into::into));
     }
     let (_, key) = LISTS.iter().find(|(method, _)| *method == call.method)?;
-    // Copying reads stale. Others ask for a person, who should learn that the feature is absent.
+    // Replication uses stale reads. Any other read comes from a user, who should learn that the
+    // feature is unsupported.
     let context = methods.context(call).ok()?;
     if context.consistency != Consistency::Stale || methods.api.is_foreign(&context) {
         return None;
@@ -50,7 +52,7 @@ pub(super) async fn answer(methods: &Methods, call: Call<'_>) -> Option<CallResu
     )
 }
 
-/// Gives a list without entries; a long poll gets it at the end of its wait.
+/// Returns an empty list. A blocking query gets it when its wait times out.
 async fn empty_list(
     methods: &Methods,
     context: &RequestContext,
@@ -60,7 +62,7 @@ async fn empty_list(
     let (_, meta) = methods.api.server()?.long_poll(context, &[]).await?;
     let (meta, mut list) = (QueryMeta::from(meta), Vec::new());
     let Some(key) = key else {
-        // One string of octets: the number of entries, and behind them the other fields.
+        // A single byte string: the number of entries, followed by the other fields.
         return Ok(encode(&[encode(&0_u64), encode(&meta)].concat().as_slice()));
     };
     let mut writer = Writer::old(&mut list);

@@ -1,4 +1,4 @@
-//! Validated requests that several reads share: for one service, and for one node.
+//! Validated requests shared by several reads: for one service and for one node.
 
 use herald_store::State;
 use herald_store::catalog::{Instance, NodeEntry, WatchKey};
@@ -14,7 +14,7 @@ use crate::wire::{NodeRequest, ServiceRequest};
 pub(super) struct OneService {
     /// `None` if no instance can match.
     name: Option<ServiceName>,
-    /// Whether its proxies or gateways are asked for, of which there are none.
+    /// Whether the request is for the service's proxies or gateways, which herald does not have.
     pub(super) in_mesh: bool,
     pub(super) selection: Selection,
 }
@@ -35,7 +35,7 @@ impl OneService {
     ) -> Result<Self, MethodError> {
         let mut selection = Selection::new(&request.options, rows)?
             .on_nodes(request.node_meta.as_ref(), &request.source);
-        // Agents before 1.3 send one tag in a field of its own.
+        // Agents before Consul 1.3 send a single tag in a separate field.
         let tags = match &request.service_tag {
             tag if tag.is_empty() => request.service_tags.as_deref().unwrap_or_default(),
             tag => std::slice::from_ref(tag),
@@ -64,7 +64,7 @@ impl OneService {
         self.selection.weigh(entry.map_or(0, |entry| entry.len()))
     }
 
-    /// Gives all instances with their nodes, whether they are selected or not.
+    /// Returns all instances of the service with their nodes, before the selection is applied.
     pub(super) fn instances<'a>(
         &'a self,
         state: &'a State,
@@ -73,7 +73,7 @@ impl OneService {
     }
 }
 
-/// A request for the services on one node, by its name or id.
+/// A request for the services on one node, identified by name or ID.
 #[derive(Debug)]
 pub(super) struct OneNode {
     name_or_id: String,
@@ -108,7 +108,7 @@ impl OneNode {
     }
 }
 
-/// Gives the node that a request must name; `None` for a name that no node can have.
+/// Returns the node name that a request must carry, or `None` if it is not a valid name.
 pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, MethodError> {
     if request.node.is_empty() {
         return Err(MethodError::invalid("Must provide node"));
@@ -116,7 +116,7 @@ pub(super) fn node_name(request: &NodeRequest<'_>) -> Result<Option<NodeName>, M
     Ok(request.node.parse().ok())
 }
 
-/// Gives every instance with its node, by node and id.
+/// Returns every instance with its node, ordered by node and ID.
 pub(super) fn all_instances(state: &State) -> impl Iterator<Item = (&NodeEntry, &Instance)> {
     state
         .catalog

@@ -1,5 +1,5 @@
-//! Which rows a read shows, and in which order: tags, metadata of nodes, health, a filter, and how
-//! near they are.
+//! Selects and orders the rows of a read: by tags, node metadata, health, filter expression and
+//! distance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,20 +11,20 @@ use super::error::MethodError;
 use super::wire::{Map, QueryOptions, QuerySource, Text};
 use crate::filter::{CatalogRow, Filter, NodeRow, Row, RowKind, ServiceRow};
 
-/// Which instances a read shows by their health. The checks of the node count like their own.
+/// Selects instances by health. Node checks count as checks of each instance on the node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HealthFilter {
-    /// All of them.
+    /// All instances.
     #[default]
     All = 0,
-    /// Those without a critical check, as DNS answers them.
+    /// Instances without a critical check, as in DNS.
     NotCritical = 1,
-    /// Those whose checks all pass.
+    /// Instances whose checks are all passing.
     Passing = 2,
 }
 
 impl HealthFilter {
-    /// Reads a `HealthFilterType`. An unknown number shows all, as no number does.
+    /// Converts a `HealthFilterType`. An unknown value selects all instances, like a missing one.
     pub fn numbered(number: i64) -> Self {
         [Self::NotCritical, Self::Passing]
             .into_iter()
@@ -32,7 +32,7 @@ impl HealthFilter {
             .unwrap_or_default()
     }
 
-    /// Whether an instance with a check in this state is shown.
+    /// Returns whether an instance with a check in this status is selected.
     pub fn takes(self, status: Status) -> bool {
         match self {
             Self::All => true,
@@ -42,23 +42,23 @@ impl HealthFilter {
     }
 }
 
-/// Conditions that all must hold, and the order of what they leave.
+/// The conditions that a row must meet, and the order of the selected rows.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selection {
-    /// Tags that an instance must have, in any case of letters.
+    /// Tags that an instance must have, ignoring case.
     pub(crate) tags: Vec<String>,
     /// Metadata that a node must have.
     pub(crate) node_meta: Vec<(String, String)>,
-    /// How healthy an instance must be.
+    /// The health that an instance must have.
     pub(crate) health: HealthFilter,
-    /// What a row must match.
+    /// The filter expression that a row must match.
     pub(crate) filter: Option<Filter>,
-    /// Node from which distances count; `None` keeps the order of names.
+    /// The node from which distances are measured. With `None`, rows stay in name order.
     pub(crate) near: Option<NodeName>,
 }
 
 impl Selection {
-    /// Selects by the filter of a request, which is one on rows of this kind.
+    /// Creates a selection from a request's filter, compiled for the given kind of row.
     pub(crate) fn new(options: &QueryOptions<'_>, rows: RowKind) -> Result<Self, MethodError> {
         let text = Some(&options.filter).filter(|text| !text.is_empty());
         let filter = text
@@ -75,7 +75,7 @@ impl Selection {
         })
     }
 
-    /// Selects also by the metadata of nodes, and orders by the distance from `source`.
+    /// Adds node metadata conditions, and ordering by distance from `source`.
     pub(crate) fn on_nodes(
         self,
         node_meta: Option<&Map<'_, Text<'_>>>,
@@ -90,7 +90,8 @@ impl Selection {
         }
     }
 
-    /// Estimates the work for so many rows: a regular expression makes each one slow.
+    /// Estimates the work for a number of rows. With a regular expression, any result counts as
+    /// large.
     pub(crate) fn weigh(&self, rows: usize) -> usize {
         let is_costly = self.filter.as_ref().is_some_and(Filter::is_costly);
         if is_costly { usize::MAX } else { rows }
@@ -111,7 +112,7 @@ impl Selection {
         rows.sort_by_cached_key(|row| {
             let name = &node(row).node.name;
             let distance = round_trip(name);
-            // Coordinates may put another node nearer to a node than itself.
+            // Coordinates can make another node appear nearer to a node than it is to itself.
             (
                 self.near.as_ref() != Some(name),
                 distance.is_none(),
@@ -121,13 +122,14 @@ impl Selection {
         Box::new(rows.into_iter())
     }
 
-    /// Whether what is shown depends on the metadata of nodes. A filter does not count: the reads
-    /// whose filters see fields of nodes wake for those nodes anyway.
+    /// Returns whether the result depends on node metadata. A filter does not count: reads whose
+    /// filters see node fields already wake for those nodes.
     pub(crate) fn looks_at_nodes(&self) -> bool {
         !self.node_meta.is_empty()
     }
 
-    /// What a read of `key` watches: nodes too, where this looks at them.
+    /// Returns the keys that a read of `key` watches, including nodes if the selection depends on
+    /// them.
     pub(crate) fn keys(&self, key: WatchKey) -> Vec<WatchKey> {
         if self.looks_at_nodes() {
             vec![key, WatchKey::Nodes]
@@ -136,12 +138,12 @@ impl Selection {
         }
     }
 
-    /// Whether a list of services depends on single instances and their nodes.
+    /// Returns whether a service list depends on individual instances and their nodes.
     pub(crate) fn looks_at_instances(&self) -> bool {
         self.looks_at_nodes() || self.filter.is_some()
     }
 
-    /// What a list of services watches: nodes too, where this looks at instances.
+    /// Returns the keys that a service list watches, including nodes if it depends on instances.
     pub(crate) fn keys_of_services(&self) -> Vec<WatchKey> {
         if self.looks_at_instances() {
             vec![WatchKey::Services, WatchKey::Nodes]
@@ -150,8 +152,8 @@ impl Selection {
         }
     }
 
-    /// Services with an instance that matches, each with the distinct tags of those instances. The
-    /// filter is one on rows of `catalog/service`.
+    /// Returns the services that have a matching instance, each with the distinct tags of those
+    /// instances. The filter applies to `catalog/service` rows.
     pub(crate) fn tags_of_matches<'a>(
         &self,
         state: &'a State,
@@ -180,25 +182,27 @@ impl Selection {
         tags.map(|(name, tags)| (name.as_str(), tags)).collect()
     }
 
-    /// Whether the filter, if there is one, takes the row.
+    /// Returns whether the row passes the filter, if there is one.
     pub(crate) fn takes_row<R: Row>(&self, row: &R) -> bool {
         let filter = self.filter.as_ref();
         filter.is_none_or(|filter| filter.takes(row))
     }
 
-    /// Whether the node has all of the metadata.
+    /// Returns whether the node has all of the required metadata.
     pub(crate) fn takes_node(&self, node: &Node) -> bool {
         self.node_meta
             .iter()
             .all(|(key, value)| node.meta.get(key) == Some(value))
     }
 
-    /// Whether the instance has all of the tags, in any case, and its node the metadata.
+    /// Returns whether the instance has all required tags, ignoring case, and its node the required
+    /// metadata.
     pub(crate) fn takes_instance(&self, node: &Node, instance: &Instance) -> bool {
         self.takes_node(node) && self.tags.iter().all(|tag| instance.service.has_tag(tag))
     }
 
-    /// Also whether the instance is as healthy as is asked for, its node's own checks included.
+    /// Returns whether the instance matches and also has the required health, including its node's
+    /// checks.
     pub(crate) fn takes_healthy(&self, node: &NodeEntry, instance: &Instance) -> bool {
         let mut checks = node.node_checks().chain(&instance.checks);
         self.takes_instance(&node.node, instance)
@@ -207,7 +211,8 @@ impl Selection {
     }
 }
 
-/// Whether the instances of doubted nodes are left out of `rows`: others there pass all checks.
+/// Returns whether instances on unreachable nodes should be dropped from `rows`, because another
+/// instance passes all checks.
 pub(crate) fn hides_doubted<'a>(
     state: &State,
     mut rows: impl Iterator<Item = (&'a NodeEntry, &'a Instance)>,
@@ -219,7 +224,7 @@ pub(crate) fn hides_doubted<'a>(
     state.catalog.doubted_count() > 0 && rows.any(is_healthy)
 }
 
-/// The node with this name, else the one with this id.
+/// Finds a node by name, or else by ID.
 pub(crate) fn find_node<'a>(state: &'a State, asked: &str) -> Option<&'a NodeEntry> {
     let by_name = asked.parse::<NodeName>().ok();
     let by_name = by_name.and_then(|name| state.catalog.node(&name));
@@ -227,7 +232,7 @@ pub(crate) fn find_node<'a>(state: &'a State, asked: &str) -> Option<&'a NodeEnt
     by_name.or_else(by_id).map(|entry| &**entry)
 }
 
-/// The instances of a service, each with its node, in the order of lists.
+/// Returns the instances of a service with their nodes, in listing order.
 pub(crate) fn instances_of<'a>(
     state: &'a State,
     name: &ServiceName,

@@ -1,4 +1,4 @@
-//! Rows of a small catalog: two nodes, each with an instance of `web`.
+//! Tests on a small catalog whose nodes each have an instance of `web`.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use herald_types::{Address, Check, CheckType, Coordinate, Meta, Service, Weights
 use super::*;
 use crate::filter::{RowKind, ServiceRow};
 
-/// A node with an instance of `web` with this tag, and a check on each with these states.
+/// Registers a node with a `web` instance tagged `tag`. `states` are those of the node check and
+/// the service check.
 fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
     let check = |id: &str, status, service_id| Check {
         id: id.parse().unwrap(),
@@ -50,7 +51,7 @@ fn registration(node: &str, tag: &str, states: [Status; 2]) -> Operation {
     }))
 }
 
-/// A place so many seconds away from the start.
+/// Returns a coordinate `seconds` away from the origin.
 fn place(node: &str, seconds: f64) -> Location {
     let coordinate = Coordinate::new(&[seconds, 0., 0., 0., 0., 0., 0., 0.], 0.1, 0.0, 0.0);
     Location {
@@ -59,7 +60,7 @@ fn place(node: &str, seconds: f64) -> Location {
     }
 }
 
-/// Three nodes, of which `a` and `b` have told where they are: `b` at the start, `a` a second away.
+/// Builds three nodes, two with coordinates: `b` at the origin and `a` one second away.
 fn state() -> Arc<State> {
     let (mut writer, reader) = open_server();
     let operations = vec![
@@ -75,7 +76,7 @@ fn state() -> Arc<State> {
     reader.state()
 }
 
-/// Nodes of the instances of `web` that a selection shows, in its order.
+/// Returns the nodes of the selected `web` instances, in order.
 fn shown(selection: &Selection) -> String {
     let (state, web) = (state(), "web".parse().unwrap());
 

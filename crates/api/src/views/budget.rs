@@ -1,10 +1,10 @@
-//! How many names may be asked for the first time: so many in a second, and so many at a time.
+//! Limits the rate and the concurrency of initial fetches for uncached names.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Room for first reads.
+/// A token bucket combined with a limit on fetches in flight.
 #[derive(Debug)]
 pub(super) struct Budget {
     per_second: f64,
@@ -15,7 +15,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Full at `now`.
+    /// Creates a limiter whose bucket is full at `now`.
     pub(super) fn new(per_second: u32, under_way_max: usize, now: Instant) -> Self {
         let per_second = f64::from(per_second);
         Self {
@@ -27,7 +27,8 @@ impl Budget {
         }
     }
 
-    /// Begins a read. Whether there was room; what is read again is not counted by the second.
+    /// Admits a fetch if there is capacity, and returns whether it did. Only a `first` fetch counts
+    /// against the rate.
     pub(super) fn begin(&mut self, now: Instant, first: bool) -> bool {
         if self.under_way >= self.under_way_max {
             return false;
@@ -46,7 +47,7 @@ impl Budget {
         true
     }
 
-    /// A read has ended.
+    /// Records that a fetch has finished.
     pub(super) fn end(&mut self) {
         self.under_way = self.under_way.saturating_sub(1);
     }

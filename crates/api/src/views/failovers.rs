@@ -1,4 +1,4 @@
-//! The names that fail over, as DNS reads them: from a server's state, or from a client agent's copy.
+//! The failover policies that DNS reads: from a server's state, or from a client agent's copy.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use crate::methods::failover::List;
 use crate::wire::DatacenterRequest;
 use crate::{Api, MethodError, RemoteError};
 
-/// Pause after a failed read.
+/// Delay after a failed read.
 const RETRY: Duration = Duration::from_secs(1);
-/// Pause where the servers have no such list: they are Consul's, or of an earlier release.
+/// Delay if the servers have no such list, because they run Consul or an older herald.
 const RETRY_UNSUPPORTED: Duration = Duration::from_secs(60);
 
-/// The datacenters that each name fails over to. Reading takes no lock. Clones see the same.
+/// The datacenters that each service fails over to. Reads take no lock, and clones share the data.
 #[derive(Clone, Debug)]
 pub struct Failovers(Origin);
 
@@ -33,13 +33,14 @@ enum Origin {
 #[derive(Debug, Default)]
 struct Replica {
     by_name: ArcSwap<BTreeMap<String, Failover>>,
-    /// An agent whose DNS nobody asks reads nothing.
+    /// Signals the first use. An agent that gets no DNS queries never reads the list.
     wanted: Notify,
     loaded: SetOnce<()>,
 }
 
 impl Failovers {
-    /// Gives those of this agent's datacenter. A client agent follows them from [`Failovers::load`] on.
+    /// Returns the policies of the local datacenter. A client agent starts watching them at the
+    /// first [`Failovers::load`].
     pub fn start(api: &Api, tasks: &Tasks) -> Self {
         if let Ok(server) = api.server() {
             return Self(Origin::State(server.reader.clone()));
@@ -49,7 +50,7 @@ impl Failovers {
         Self(Origin::Servers(replica))
     }
 
-    /// Finds the failover of a service by its name in lower case.
+    /// Returns the failover policy of a service, given its name in lower case.
     pub fn of(&self, name: &str) -> Option<Failover> {
         let failover = match &self.0 {
             Origin::State(reader) => {
@@ -60,7 +61,7 @@ impl Failovers {
         failover.filter(|it| !it.is_empty())
     }
 
-    /// Lists all of them by name.
+    /// Returns all policies by service name.
     pub fn all(&self) -> BTreeMap<String, Failover> {
         match &self.0 {
             Origin::State(reader) => {
@@ -75,7 +76,7 @@ impl Failovers {
         }
     }
 
-    /// Waits until a server has told them once.
+    /// Waits until the policies have been fetched from a server once.
     pub async fn load(&self) {
         if let Origin::Servers(replica) = &self.0 {
             replica.wanted.notify_one();
@@ -106,7 +107,8 @@ impl Replica {
         }
     }
 
-    /// Takes the list once it is newer than `index`, and gives its index; `None` if there is no list.
+    /// Stores the list once it is newer than `index`, and returns its index. Returns `None` if the
+    /// list is unavailable.
     async fn read(&self, api: &Api, index: Index) -> Result<Option<Index>, MethodError> {
         let context = RequestContext {
             consistency: Consistency::Stale,

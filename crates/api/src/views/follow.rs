@@ -1,4 +1,4 @@
-//! Keeps one view current: reads again and again, each time waiting for a change.
+//! Keeps one view up to date with a loop of blocking queries.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,8 @@ use super::shared::{Pace, REGRESSIONS_MAX, ReadReport, Shared};
 use super::{ReadOptions, ViewKey, heartbeat};
 
 impl Pace {
-    /// How long one of so many views waits for a change.
+    /// Returns how long each blocking query waits. With more `views` than permits the wait is
+    /// shortened, so that all get a turn.
     fn wait(&self, views: usize) -> Duration {
         if views <= self.reads_max {
             return self.wait;
@@ -22,7 +23,7 @@ impl Pace {
         self.wait.min(self.round * share / views.max(1))
     }
 
-    /// The pause after so many failures in a row: between half of it and all.
+    /// Returns the exponential backoff after consecutive `failures`, with jitter.
     fn pause(&self, failures: u32, beats: bool) -> Duration {
         let most = if beats {
             self.beat_retry_max
@@ -34,18 +35,18 @@ impl Pace {
     }
 }
 
-/// One view to be kept current.
+/// The task that keeps one view up to date.
 #[derive(Debug)]
 pub(super) struct Follower {
     pub(super) shared: Shared,
     pub(super) wanted: ViewKey,
-    /// Which of several views that one name has had.
+    /// Distinguishes the successive views of one name.
     pub(super) life: u64,
-    /// Index of what is known.
+    /// The index of the latest known data.
     pub(super) index: Index,
-    /// How often in a row a server has told something older than that.
+    /// Number of consecutive responses with an older index.
     pub(super) regressions: u8,
-    /// Whether it is the one that tells whether servers can be reached.
+    /// Whether this is the heartbeat view, which shows whether servers are reachable.
     pub(super) beats: bool,
 }
 
@@ -53,14 +54,14 @@ pub(super) struct Follower {
 enum Outcome {
     Told,
     Failed,
-    /// It was given up, to be sent again.
+    /// The read was cancelled and is to be sent again.
     Interrupted,
-    /// The keeper has stopped.
+    /// The view task has stopped.
     Ended,
 }
 
 impl Follower {
-    /// Runs until it is dropped.
+    /// Runs until the future is dropped or the view task stops.
     pub(super) async fn run(mut self) {
         let mut woken = self.shared.woken.subscribe();
         let mut failures = 0_u32;
@@ -72,6 +73,7 @@ impl Follower {
             woken.mark_unchanged();
             match self.read(is_polled, &mut woken).await {
                 Outcome::Told => {
+                    // Servers are reachable again, so wake the watchers that are backing off.
                     if self.beats && failures > 0 {
                         self.shared.woken.send_replace(());
                     }
@@ -93,9 +95,10 @@ impl Follower {
         }
     }
 
-    /// Reads once and tells what is new.
+    /// Performs one read and reports the result to the view task.
     async fn read(&mut self, is_polled: bool, woken: &mut watch::Receiver<()>) -> Outcome {
         let pace = &self.shared.pace;
+        // The heartbeat needs no permit, so that other views cannot starve it.
         let _place = if self.beats {
             None
         } else {
@@ -103,7 +106,8 @@ impl Follower {
         };
         let how = ReadOptions {
             consistency: Consistency::Stale,
-            // After a regression the server may count anew, so do not wait for the old index.
+            // After a regression the server's indexes may have been reset, so do not wait for the
+            // old one.
             index: if self.regressions > 0 {
                 Index::ZERO
             } else {
@@ -133,7 +137,8 @@ impl Follower {
                 return Outcome::Failed;
             }
         };
-        // After a regression the keeper may have believed what is older, and must hear of this.
+        // After a regression the view task may have accepted older data, so it must see this
+        // update.
         let is_news = is_polled || picture.index != self.index || self.regressions > 0;
         if picture.index < self.index && !(picture.follows && self.regressions >= REGRESSIONS_MAX) {
             self.regressions += u8::from(picture.follows);
@@ -152,7 +157,7 @@ impl Follower {
         }
     }
 
-    /// Waits after a failure, until the pause is over or soon after a server is back.
+    /// Waits after a failure, until the backoff ends or shortly after a server comes back.
     async fn rest(&self, failures: u32, woken: &mut watch::Receiver<()>) {
         let pace = &self.shared.pace;
         let pause = tokio::time::sleep(pace.pause(failures, self.beats));
@@ -167,7 +172,7 @@ impl Follower {
     }
 }
 
-/// Between half of a time and all of it.
+/// Returns a random duration between half of `time` and all of it.
 fn staggered(time: Duration) -> Duration {
     time / 2 + (time / 2).mul_f64(rand::rng().random())
 }

@@ -1,9 +1,10 @@
-//! Heartbeats: the cheap way to wait for a change of `consul`, the service that lists the servers, and
-//! to know meanwhile that a server follows a leader.
+//! Heartbeats: a cheap way to wait for a change of `consul`, the service that lists the servers,
+//! while confirming that a server has a leader.
 //!
-//! An agent that holds other views sends one every two seconds, since their age must be known. An
-//! idle agent leaves one waiting for minutes, and counts as fresh meanwhile. Its server answers as soon
-//! as it loses the leader. If the server falls silent, gossip ends the wait, or within 40 s a ping.
+//! An agent with other views sends one every two seconds, because it must know their age. An idle
+//! agent leaves one pending for minutes and counts as up to date meanwhile: the server responds as
+//! soon as it loses its leader. If the server goes silent, gossip ends the wait, or else a ping
+//! does within 40 s.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,14 +13,15 @@ use herald_types::Index;
 
 use super::shared::{ReadReport, Shared};
 
-/// Sends heartbeats until `consul` has another index than `index`, or one gets no answer.
+/// Sends heartbeats until the index of `consul` differs from `index`, or a heartbeat fails.
 pub(super) async fn until_change(shared: &Shared, index: Index) {
     let pace = &shared.pace;
     let send = |wait| shared.source.heartbeat(index, wait, pace.limit);
     let mut follows = false;
     loop {
         if shared.source.take_moved() {
-            // Heartbeats tell nothing about the server before, so the long polls must leave it too.
+            // Heartbeats no longer vouch for the previous server, so the blocking queries must move
+            // too.
             shared.woken.send_replace(());
         }
         let answer = if follows && is_idle(shared) {
@@ -35,7 +37,7 @@ pub(super) async fn until_change(shared: &Shared, index: Index) {
         };
         report_contact(shared, picture.last_contact).await;
         follows = picture.follows;
-        // A server without a leader answers at once.
+        // A server without a leader responds immediately, so sleep a whole interval.
         tokio::time::sleep(if follows { pace.gap } else { pace.beat }).await;
     }
 }
@@ -48,11 +50,11 @@ async fn report_contact_while_idle(shared: &Shared) {
 }
 
 async fn report_contact(shared: &Shared, last_contact: Duration) {
-    // The keeper is gone once the agent stops.
+    // The send fails only when the agent is stopping.
     drop(shared.told.send(ReadReport::Contact(last_contact)).await);
 }
 
-/// Whether `consul` is the only view.
+/// Returns whether `consul` is the only view.
 fn is_idle(shared: &Shared) -> bool {
     shared.views.load(Ordering::Relaxed) <= 1
 }

@@ -1,6 +1,6 @@
-//! The one task that creates, reads and removes views.
+//! The single task that creates, updates and evicts views.
 //!
-//! Long, since every event of a view is decided here, where nothing else happens meanwhile.
+//! Long, since every view event is handled here, one at a time.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -29,10 +29,10 @@ use super::{
     Start, ViewKey, WantError,
 };
 
-/// Reports of reads that may wait for the keeper.
+/// Capacity of the queue of read reports.
 const TOLD_MAX: usize = 64;
-/// Share of all views that goes at a time when there are too many, so that the oldest are not looked
-/// for at each one.
+/// At the limit, one in this many views is evicted in a batch, so that the oldest need not be
+/// searched for on every insert.
 const EVICTED_SHARE: usize = 64;
 
 type Reply = oneshot::Sender<Result<Presence, WantError>>;
@@ -45,35 +45,35 @@ pub(super) struct Ask {
     pub(super) answer: Reply,
 }
 
-/// What a caller wants of a name.
+/// What a caller needs to know about a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Demand {
-    /// Whether it exists.
+    /// Whether it exists; a cached result is enough.
     Known,
-    /// The same from the leader: memory is not enough.
+    /// Whether it exists, as confirmed by the leader.
     Fresh,
-    /// A view of it, whether it exists or not.
+    /// A view of it, whether or not it exists.
     Watched,
 }
 
-/// Something that exists and is kept current.
+/// The bookkeeping for one view.
 #[derive(Debug)]
 struct View {
     life: u64,
     index: Index,
-    /// The last answer of a server. Only `consul` is kept before the first.
+    /// The result of the latest response. Only the view of `consul` exists before its first one.
     presence: Option<Presence>,
     regressions: u8,
     used: Instant,
-    /// Ends its follower.
+    /// Stops the view's watcher when dropped.
     _follower: DropGuard,
 }
 
-/// The callers that wait for one read.
+/// The callers waiting for one fetch.
 #[derive(Debug, Default)]
 struct Waiters {
     now: Vec<Reply>,
-    /// Callers that came after the read began, and need a later one.
+    /// Callers that arrived after the fetch started, and need a later one.
     next: Vec<Reply>,
 }
 
@@ -86,22 +86,23 @@ struct Counts {
     missing: Arc<AtomicUsize>,
 }
 
-/// The state of all views.
+/// The state of all views, owned by the view task.
 pub(super) struct Keeper {
     config: Config,
     held: ViewCatalog,
     reader: Reader,
     heard: ContactCallback,
-    /// When a server last answered.
+    /// When a server last responded.
     heard_at: Option<Instant>,
     /// Whether that server had lost the leader.
     was_stale: bool,
     views: HashMap<ViewKey, View>,
     addresses: usize,
     lives: u64,
+    /// Fetches in flight, by view key and by whether they must be fresh.
     reading: HashMap<(ViewKey, bool), Waiters>,
     missing: NegativeCache,
-    /// Names that keep their view while they are missing. Each has a view, or is being read.
+    /// Names that retain their view while they do not exist. Each has a view or a fetch in flight.
     watched: HashSet<ViewKey>,
     absent: Absent,
     responses: Responses,
@@ -189,7 +190,8 @@ impl Keeper {
         keeper
     }
 
-    /// Gives the number of views, the watched names that are missing, and the cached responses.
+    /// Returns the shared handles: the view count, the watched names that are missing, and the
+    /// cached responses.
     pub(super) fn published(&self) -> (Arc<AtomicUsize>, Absent, Responses) {
         (
             Arc::clone(&self.shared.views),
@@ -206,7 +208,7 @@ impl Keeper {
                     Some(ask) => self.ask(ask),
                     None => return,
                 },
-                // `shared` holds a sender, so that this never ends.
+                // `shared` holds a sender, so this channel never closes.
                 Some(told) = self.told.recv() => self.hear(told),
                 _ = sweep.tick() => self.sweep(),
             }
@@ -238,6 +240,7 @@ impl Keeper {
         let key = (ask.wanted, fresh);
         let has_place = self.has_place(&key.0);
         match self.reading.get_mut(&key) {
+            // The fetch in flight started before this request, so it is not fresh enough.
             Some(waiting) if fresh => waiting.next.push(ask.answer),
             Some(waiting) => waiting.now.push(ask.answer),
             None if has_place && self.budget.begin(now, is_first) => {
@@ -257,14 +260,14 @@ impl Keeper {
         }
     }
 
-    /// Whether not too many of its kind are being read.
+    /// Returns whether the limit on concurrent address fetches allows a fetch of this key.
     fn has_place(&self, wanted: &ViewKey) -> bool {
         let is_address = |it: &ViewKey| matches!(it, ViewKey::Address(_));
         let reading = self.reading.keys().filter(|(it, _)| is_address(it));
         !is_address(wanted) || reading.count() < self.config.addresses_first_max
     }
 
-    /// Begins a read that there is room for.
+    /// Starts a fetch that the limiter has admitted.
     fn begin(&mut self, (wanted, fresh): (ViewKey, bool), waiting: Vec<Reply>) {
         self.counts.first.inc();
         let how = ReadOptions {
@@ -288,7 +291,7 @@ impl Keeper {
                 fresh,
                 outcome,
             };
-            // The keeper is gone once the agent stops.
+            // The send fails only when the agent is stopping.
             drop(told.send(ended).await);
         });
     }
@@ -307,6 +310,7 @@ impl Keeper {
                 last_contact,
                 picture,
             } => {
+                // Ignore a late report from the watcher of a view that has since been removed.
                 if self.views.get(&wanted).is_none_or(|view| view.life != life) {
                     return;
                 }
@@ -314,7 +318,7 @@ impl Keeper {
                     && let Err(error) = self.take(&wanted, picture)
                 {
                     tracing::error!("{wanted} cannot be kept current: {error}");
-                    // The view is too old now to be answered from.
+                    // The view is now out of date and must not be served.
                     self.give_up(&wanted);
                     return;
                 }
@@ -323,7 +327,7 @@ impl Keeper {
         }
     }
 
-    /// Removes a view, unless it is that of `consul`. The next query reads it anew.
+    /// Removes a view, unless it is that of `consul`. The next query fetches it again.
     fn give_up(&mut self, wanted: &ViewKey) {
         if !is_pinned(wanted)
             && let Err(error) = self.remove(wanted)
@@ -332,7 +336,7 @@ impl Keeper {
         }
     }
 
-    /// Answers the callers of a read that has ended.
+    /// Applies the result of a finished fetch and replies to its callers.
     fn end(&mut self, wanted: ViewKey, fresh: bool, outcome: Result<Picture, MethodError>) {
         self.budget.end();
         let key = (wanted, fresh);
@@ -355,25 +359,25 @@ impl Keeper {
             tell(answer, outcome.clone());
         }
         if !waiting.next.is_empty() {
-            // The place of the one that has ended is free.
+            // This reuses the slot that was just released, so it cannot fail.
             self.budget.begin(clock::now(), false);
             self.begin(key, waiting.next);
         }
     }
 
-    /// A server has answered.
+    /// Records that a server has responded.
     fn contact(&mut self, last_contact: Duration) {
         self.heard_at = Some(clock::now());
         self.responses.note_contact(last_contact);
         let is_stale = last_contact > CONTACT_MAX;
         if std::mem::replace(&mut self.was_stale, is_stale) && !is_stale {
-            // Long polls may still wait at the stale server.
+            // Blocking queries may still be waiting on the stale server.
             self.shared.woken.send_replace(());
         }
         (self.heard)(last_contact);
     }
 
-    /// Takes in what a server says. Once this returns, DNS sees it.
+    /// Applies a server's update. It is visible to DNS when this returns.
     fn take(&mut self, wanted: &ViewKey, picture: Picture) -> Result<Presence, HoldError> {
         let now = clock::now();
         let index = picture.index;
@@ -381,6 +385,8 @@ impl Keeper {
             && let Some(presence) = view.presence
             && index < view.index
         {
+            // An older index usually comes from a lagging server. Accept it only when servers that
+            // have a leader keep reporting it.
             if !(picture.follows && view.regressions >= REGRESSIONS_MAX) {
                 view.regressions += u8::from(picture.follows);
                 return Ok(presence);
@@ -432,7 +438,7 @@ impl Keeper {
         Ok(Presence::Present)
     }
 
-    /// Something does not exist (any more).
+    /// Records that a name does not exist, or no longer does.
     fn lose(&mut self, wanted: &ViewKey, index: Index) -> Result<(), HoldError> {
         let is_watched = self.watched.contains(wanted);
         match self.views.get_mut(wanted) {
@@ -447,7 +453,7 @@ impl Keeper {
         }
     }
 
-    /// Begins to keep something current.
+    /// Creates a view and spawns its watcher.
     fn keep(&mut self, wanted: ViewKey, index: Index, presence: Option<Presence>) {
         self.lives += 1;
         let stop = CancellationToken::new();
@@ -478,7 +484,7 @@ impl Keeper {
         self.views.insert(wanted, view);
     }
 
-    /// Ends a view and lets go of what it holds.
+    /// Stops a view and releases its data.
     fn remove(&mut self, wanted: &ViewKey) -> Result<(), HoldError> {
         self.watched.remove(wanted);
         self.absent.set(wanted, false);
@@ -503,7 +509,7 @@ impl Keeper {
         }
     }
 
-    /// Where there are too many views, those go that were not used for the longest time.
+    /// Evicts the least recently used views if the count is at its limit.
     fn make_room(&mut self, wanted: &ViewKey, now: Instant) -> Result<(), HoldError> {
         let is_address = matches!(wanted, ViewKey::Address(_));
         let (count, most) = if is_address {
@@ -522,9 +528,9 @@ impl Keeper {
             .try_for_each(|wanted| self.remove(&wanted))
     }
 
-    /// Where the views take too much memory, the same ones go, but for the `newest`.
+    /// Evicts the least recently used views, except `newest`, while they exceed the memory limit.
     fn fit_memory(&mut self, newest: &ViewKey, now: Instant) -> Result<(), HoldError> {
-        // Responses have limits of their own, so that they push out no name of DNS.
+        // Cached responses have their own limits, so that they never evict a DNS name.
         let is_read = |key: &ViewKey| matches!(key, ViewKey::Read(_));
         let is_full = |keeper: &Self| match newest {
             ViewKey::Read(_) => keeper.responses.is_full(),
@@ -544,7 +550,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Lists the views that may go, by the time of their last use.
+    /// Returns the evictable views, least recently used first.
     fn oldest_first(&mut self, now: Instant) -> impl Iterator<Item = ViewKey> + use<> {
         self.note_used(now);
         let views = self.views.iter().filter(|(it, _)| !is_pinned(it));
@@ -553,7 +559,7 @@ impl Keeper {
         oldest.into_iter().map(|(_, wanted)| wanted)
     }
 
-    /// Removes unused views, but only while servers can be asked for them again.
+    /// Removes unused views, but only while servers are reachable to fetch them again.
     fn sweep(&mut self) {
         let now = clock::now();
         self.missing.sweep(now);
@@ -577,7 +583,7 @@ impl Keeper {
         }
     }
 
-    /// Takes from the slots which views were used since this was last done.
+    /// Collects from the DNS slots which views have been used since the last call.
     fn note_used(&mut self, now: Instant) {
         let dns = self.reader.dns();
         for (wanted, view) in &mut self.views {
@@ -591,7 +597,7 @@ impl Keeper {
                     slot.is_some_and(|slot| slot.take_used())
                 }
                 ViewKey::Address(ip) => dns.take_owner_used(*ip),
-                // Each use of it comes as a request.
+                // Every use arrives as a request, which updates the time.
                 ViewKey::Read(_) => false,
             };
             if used {
@@ -601,7 +607,7 @@ impl Keeper {
     }
 }
 
-/// The view that is always there.
+/// Returns whether this is the view of `consul`, which is never removed.
 fn is_pinned(wanted: &ViewKey) -> bool {
     matches!(wanted, ViewKey::Service(name) if name.as_str() == SERVERS_SERVICE)
 }

@@ -1,5 +1,5 @@
-//! Names that servers have said do not exist: believed for a short time, and bounded on their own,
-//! so that no flood of them takes the place of names that do.
+//! The negative cache: names that servers reported as missing. Entries expire quickly and have
+//! their own limit, so that a flood of them cannot evict names that exist.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -10,17 +10,18 @@ use tokio::time::Instant;
 
 use super::ViewKey;
 
-/// The names that have a view although they do not exist. DNS workers read it without a lock.
+/// The watched names that do not exist. DNS workers read the set without a lock.
 #[derive(Clone, Debug, Default)]
 pub struct Absent(Arc<ArcSwap<imbl::HashSet<ViewKey>>>);
 
 impl Absent {
-    /// Whether `wanted` is known not to exist, for as long as its view is kept current.
+    /// Returns whether the name is known not to exist. This holds for as long as its view is up to
+    /// date.
     pub fn holds(&self, wanted: &ViewKey) -> bool {
         self.0.load().contains(wanted)
     }
 
-    /// Only the keeper calls this.
+    /// Adds or removes a name. Only the view task calls this, so no update can be lost.
     pub(super) fn set(&self, wanted: &ViewKey, is_absent: bool) {
         let all = self.0.load();
         match (all.contains(wanted), is_absent) {
@@ -31,19 +32,19 @@ impl Absent {
     }
 }
 
-/// The table.
+/// A bounded set of missing names, each with an expiry.
 #[derive(Debug)]
 pub(super) struct NegativeCache {
-    /// Until when each is believed.
+    /// The expiry of each entry.
     until: HashMap<ViewKey, Instant>,
-    /// The entries by expiry; one whose time differs from that in `until` is outdated.
+    /// The entries in expiry order. One whose time differs from that in the map is obsolete.
     order: VecDeque<(Instant, ViewKey)>,
     entries_max: usize,
     time: Duration,
 }
 
 impl NegativeCache {
-    /// An empty table that believes each of up to `entries_max` for `time`.
+    /// Creates an empty cache with the given capacity and TTL.
     pub(super) fn new(entries_max: usize, time: Duration) -> Self {
         Self {
             until: HashMap::new(),
@@ -53,12 +54,12 @@ impl NegativeCache {
         }
     }
 
-    /// Whether `wanted` is known not to exist.
+    /// Returns whether the name is known not to exist.
     pub(super) fn holds(&self, wanted: &ViewKey, now: Instant) -> bool {
         self.until.get(wanted).is_some_and(|until| *until > now)
     }
 
-    /// A server says that it does not exist. The oldest goes where there are too many.
+    /// Records that a name does not exist, evicting the oldest entry if the cache is full.
     pub(super) fn put(&mut self, wanted: ViewKey, now: Instant) {
         self.sweep(now);
         let until = now + self.time;
@@ -72,19 +73,19 @@ impl NegativeCache {
         }
     }
 
-    /// It exists.
+    /// Forgets a name that now exists.
     pub(super) fn remove(&mut self, wanted: &ViewKey) {
         self.until.remove(wanted);
     }
 
-    /// Forgets what is not believed any more.
+    /// Removes expired entries.
     pub(super) fn sweep(&mut self, now: Instant) {
         while self.order.front().is_some_and(|(until, _)| *until <= now) {
             self.pop();
         }
     }
 
-    /// Number of entries.
+    /// Returns the number of entries.
     pub(super) fn len(&self) -> usize {
         self.until.len()
     }

@@ -1,19 +1,21 @@
-//! The views of a datacenter whose catalog this agent lacks: what DNS asks for, read from servers once
-//! and kept current, so that later queries are answered from memory. `failovers` keeps the list of the
-//! names that fail over.
+//! Views: a partial cache of a catalog that this agent does not hold. Each name that DNS looks up
+//! is fetched from the servers once and then kept up to date, so that later queries are answered
+//! from memory. `failovers` caches the list of services that fail over.
 //!
-//! Owns the one `Writer` of that partial catalog. The first request for a name causes one stale read,
-//! which all callers share. If it exists, it becomes a view: a long poll tells every change
-//! (`follow`), until it is unused for ten minutes. What does not exist is believed for a second, in a
-//! table of its own (`missing`). One task (`keeper`) decides all of this; `held` puts the pictures
-//! that servers gave together in the catalog. The view of `consul` is always there: its `heartbeat`
-//! tells whether servers can be reached. A read with `?cached` is a view too, kept in `responses`.
+//! This module owns the single `Writer` of that partial catalog. The first request for a name
+//! causes one stale read, shared by all callers. A name that exists becomes a view, which a
+//! blocking query updates (`watcher`) until it has been unused for ten minutes. A name that does
+//! not exist is remembered for one second (`negative_cache`). One task (`task`) makes all these
+//! decisions, and `catalog` merges the servers' updates into the catalog. The view of `consul`
+//! always exists: its `heartbeat` shows whether servers are reachable. A `?cached` read is also a
+//! view, stored in `responses`.
 //!
-//! **Invariant**: a name that is not held is called missing only after a server has said so.
-//! **Invariant**: views are bounded in number. Where there are too many, those that were not used
-//! for the longest time go, whatever they are but `consul`; missing names never push one out,
-//! unless they are watched.
-//! **Invariant**: while no server can be reached, no view goes for want of use.
+//! **Invariant**: a name that is not cached is reported missing only after a server has said so.
+//!
+//! **Invariant**: the number of views is bounded. At the limit, the least recently used views other
+//! than `consul` are evicted. A missing name never evicts a view, unless it is watched.
+//!
+//! **Invariant**: while no server is reachable, no view expires for being unused.
 
 mod budget;
 mod failovers;
@@ -51,7 +53,7 @@ use self::responses::Responses;
 pub(super) use self::shared::READ_GAP;
 pub(super) use self::source::{CONTACT_MAX, Content, Picture, PictureFuture, ReadOptions, Source};
 
-/// The subject of a view.
+/// Identifies what a view caches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum ViewKey {
     /// All instances of a service.
@@ -63,13 +65,14 @@ pub enum ViewKey {
     /// The owner of an address.
     #[display("address {_0}")]
     Address(IpAddr),
-    /// The response to a read of the API.
+    /// The response to an API read.
     #[display("a cached read of {}", _0.method)]
     Read(Arc<CachedRead>),
 }
 
 impl ViewKey {
-    /// Whether no blocking query tells its changes, so that it is read again every few seconds.
+    /// Returns whether the view is polled every few seconds, because no blocking query reports its
+    /// changes.
     fn is_polled(&self) -> bool {
         match self {
             Self::Service(_) | Self::Node(_) => false,
@@ -79,83 +82,86 @@ impl ViewKey {
     }
 }
 
-/// Whether something exists, as a server has said.
+/// Whether a name exists, according to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
-    /// It does, and is in the catalog now.
+    /// The name exists and is now in the local catalog.
     Present,
-    /// It does not.
+    /// The name does not exist.
     Missing,
 }
 
-/// Failure to find out whether a name exists. A retry may succeed.
+/// Failure to determine whether a name exists. A retry may succeed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WantError {
-    /// Too many names are being asked for the first time.
+    /// Too many uncached names are being fetched.
     #[error("too many names are asked for the first time, try again")]
     Busy,
-    /// No server gave an answer.
+    /// The read from the servers failed.
     #[error(transparent)]
     Read(#[from] MethodError),
-    /// A server's answer could not be taken in.
+    /// A server's response could not be applied.
     #[error("the answer of a server makes no sense: {0}")]
     Answer(String),
-    /// The agent stops.
+    /// The agent is stopping.
     #[error("agent is stopping")]
     Stopping,
 }
 
-/// Bounds and times of views.
+/// Limits and timeouts of the views.
 #[derive(Clone, Debug, SmartDefault)]
 pub(super) struct Config {
-    /// Views in all.
+    /// Maximum number of views.
     #[default(8_192)]
     views_max: usize,
-    /// Octets of memory that they may take together; the newest view stays whatever its size.
+    /// Maximum memory of all views together, in bytes. The newest view is retained whatever its
+    /// size.
     #[default(u64::MAX)]
     octets_max: u64,
-    /// Of the views, addresses: servers have no index by which they find one, and none tells changes.
+    /// Maximum number of address views. They are expensive: servers have no index by address and
+    /// cannot block on one.
     #[default(256)]
     addresses_max: usize,
     /// Time after which an unused view is removed.
     #[default(Duration::from_secs(600))]
     unused_max: Duration,
-    /// Time after which the unused view of an address is removed; it is polled meanwhile.
+    /// Time after which an unused address view is removed. It is polled until then.
     #[default(Duration::from_secs(30))]
     address_unused_max: Duration,
-    /// Time after which an unused response goes, unless it is polled. As in Consul.
+    /// Time after which an unused cached response is removed, unless it is polled. As in Consul.
     #[default(Duration::from_secs(72 * 3_600))]
     max_response_idle: Duration,
-    /// Names that are known to be missing.
+    /// Maximum number of names in the negative cache.
     #[default(4_096)]
     missing_max: usize,
-    /// How long one is believed to be.
+    /// How long a name stays in the negative cache.
     #[default(Duration::from_secs(1))]
     missing_time: Duration,
-    /// First reads in a second.
+    /// Maximum number of initial fetches per second.
     #[default(500)]
     first_per_second: u32,
-    /// First reads at a time.
+    /// Maximum number of initial fetches in flight.
     #[default(64)]
     first_max: usize,
-    /// Of those, addresses: a server looks through all that it has for each.
+    /// How many of those may be for addresses, each of which makes a server scan its catalog.
     #[default(8)]
     addresses_first_max: usize,
-    /// Longest time for one.
+    /// Timeout of an initial fetch.
     #[default(Duration::from_secs(3))]
     first_limit: Duration,
-    /// Requests that may wait for the keeper.
+    /// Capacity of the view task's request queue.
     #[default(4_096)]
     asks_max: usize,
-    /// How often unused views are looked for.
+    /// Interval between scans for unused views.
     #[default(Duration::from_secs(5))]
     sweep: Duration,
-    /// Times of the reads that keep views current.
+    /// Timing of the reads that keep views up to date.
     pace: shared::Pace,
 }
 
 impl Config {
-    /// Gives the bounds for another datacenter. Its failures come and go without a word from gossip.
+    /// Returns the limits for a remote datacenter. Retries come sooner, because gossip does not
+    /// announce its failures or recovery.
     pub(super) fn foreign() -> Self {
         let pace = shared::Pace {
             beat_retry_max: Duration::from_secs(1),
@@ -171,10 +177,10 @@ impl Config {
     }
 }
 
-/// Is told how old what a server answered from is.
+/// Receives the age of the state that a server responded from.
 type ContactCallback = Arc<dyn Fn(Duration) + Send + Sync>;
 
-/// The parts that the views start with.
+/// The dependencies that the views start with.
 pub(super) struct Start {
     pub(super) writer: Writer,
     /// Reads what `writer` writes.
@@ -183,7 +189,7 @@ pub(super) struct Start {
     pub(super) heard: ContactCallback,
 }
 
-/// The door to the views; clones lead to the same.
+/// A handle to the views of one datacenter. Clones share the views.
 #[derive(Clone, Debug)]
 pub struct Views {
     asks: mpsc::Sender<Ask>,
@@ -194,7 +200,7 @@ pub struct Views {
 }
 
 impl Views {
-    /// Starts with the view of `consul`.
+    /// Starts the view task, initially with only the view of `consul`.
     pub(super) fn start(config: Config, start: Start, metrics: &Metrics, tasks: &Tasks) -> Self {
         let (asks, asked) = mpsc::channel(config.asks_max);
         let (woken, _) = watch::channel(());
@@ -210,17 +216,18 @@ impl Views {
         }
     }
 
-    /// Counts the views, that of `consul` included.
+    /// Returns the number of views, including that of `consul`.
     pub fn count(&self) -> usize {
         self.count.load(Ordering::Relaxed)
     }
 
-    /// Gives the watched names that do not exist.
+    /// Returns the watched names that do not exist.
     pub fn absent(&self) -> &Absent {
         &self.absent
     }
 
-    /// Waits until it is known whether something exists; if it does, it is in the catalog then.
+    /// Waits until it is known whether a name exists. If it does, it is in the local catalog on
+    /// return.
     ///
     /// # Errors
     /// [`WantError`].
@@ -228,7 +235,8 @@ impl Views {
         self.ask(wanted, Demand::Known).await
     }
 
-    /// Does the same, and keeps a view also while the name does not exist: see [`Views::absent`].
+    /// Like [`Views::want`], but retains a view even while the name does not exist; see
+    /// [`Views::absent`].
     ///
     /// # Errors
     /// [`WantError`].
@@ -236,7 +244,7 @@ impl Views {
         self.ask(wanted, Demand::Watched).await
     }
 
-    /// Asks the leader whether something exists, by a read that begins after this call.
+    /// Asks the leader whether a name exists, with a read that starts after this call.
     ///
     /// # Errors
     /// [`WantError`].
@@ -244,7 +252,7 @@ impl Views {
         self.ask(wanted, Demand::Fresh).await
     }
 
-    /// There are other servers to ask: what failed is tried again soon.
+    /// Signals that the server list has changed, so that failed reads are retried soon.
     pub fn servers_changed(&self) {
         self.woken.send_replace(());
     }

@@ -1,4 +1,4 @@
-//! The responses that views keep for `?cached`, as the servers sent them.
+//! The responses cached for `?cached` reads, as the servers sent them.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,14 +11,15 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_types::Index;
 
-/// Most responses of one datacenter: half of the blocking queries that its views may have.
+/// Maximum number of responses per datacenter: half of the blocking queries that its views may use.
 const MAX_RESPONSES: usize = 500;
-/// Most bytes of them.
+/// Maximum total size of the responses, in bytes.
 const MAX_BYTES: usize = 64 << 20;
-/// Silence up to which a followed response counts as current. A heartbeat takes two seconds.
+/// A watched response counts as current if a server has responded within this time. A heartbeat
+/// takes two seconds.
 const HEARTBEAT_GRACE: Duration = Duration::from_secs(3);
 
-/// A read as it is sent to the servers. Callers with different tokens share nothing.
+/// A read as it is sent to the servers. Callers with different tokens never share a response.
 #[derive(derive_more::Debug, PartialEq, Eq, Hash)]
 pub struct CachedRead {
     pub(crate) method: &'static str,
@@ -26,41 +27,42 @@ pub struct CachedRead {
     pub(crate) request: Vec<u8>,
     #[debug(skip)]
     pub(crate) token: Option<Arc<str>>,
-    /// Whether it is repeated every few seconds, since its method cannot block.
+    /// Whether the read is repeated every few seconds, because its method cannot block.
     pub(crate) is_polled: bool,
 }
 
-/// The newest response to a read.
+/// The latest response to a read.
 #[derive(Clone, Debug)]
 pub(crate) struct Response {
-    /// In msgpack.
+    /// The response, in msgpack.
     pub(crate) body: Bytes,
     pub(crate) index: Index,
-    /// When its server had last heard from the leader.
+    /// When the responding server had last heard from the leader.
     pub(super) current_at: Instant,
 }
 
-/// The responses of one datacenter. Only the keeper changes them; clones share them.
+/// The cached responses of one datacenter. Only the view task changes them; clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Responses(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
     by_read: HashMap<Arc<CachedRead>, watch::Sender<Response>>,
-    /// When a server that is in touch with its leader last answered anything.
+    /// When a server in contact with its leader last responded to anything.
     contact_at: Option<Instant>,
 }
 
 impl Responses {
-    /// Gives the response to `read` and its later versions; `None` if it has no view.
+    /// Subscribes to the response to `read` and its later versions. Returns `None` if it has no
+    /// view.
     pub(crate) fn subscribe(&self, read: &CachedRead) -> Option<watch::Receiver<Response>> {
         self.lock().by_read.get(read).map(watch::Sender::subscribe)
     }
 
-    /// Gives the time for which a change may have been missed.
+    /// Returns the response's age: the time during which a change may have been missed.
     pub(crate) fn age(&self, read: &CachedRead, response: &Response) -> Duration {
         let since = |time| clock::now().saturating_duration_since(time);
-        // A blocking query would have returned with any change, for as long as the servers answered.
+        // While the servers were responding, the blocking query would have reported any change.
         match self
             .lock()
             .contact_at
@@ -89,19 +91,19 @@ impl Responses {
         *contact_at = clock::now().checked_sub(last_contact).max(*contact_at);
     }
 
-    /// Whether there are more responses, or more bytes, than there may be.
+    /// Returns whether the cache exceeds its count or size limit.
     pub(super) fn is_full(&self) -> bool {
         let (count, bytes) = self.size();
         count > MAX_RESPONSES || bytes > MAX_BYTES
     }
 
-    /// Whether another response is likely to evict none.
+    /// Returns whether another response is likely to fit without an eviction.
     pub(crate) fn has_room(&self) -> bool {
         let (count, bytes) = self.size();
         count < MAX_RESPONSES && bytes < MAX_BYTES / 2
     }
 
-    /// Counts the responses and their bytes.
+    /// Returns the number of responses and their total size.
     fn size(&self) -> (usize, usize) {
         let by_read = &self.lock().by_read;
         let sizes = by_read

@@ -1,4 +1,4 @@
-//! The settings and channels that the keeper shares with the tasks that read.
+//! The settings and channels that the view task shares with its watchers.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -9,25 +9,27 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use super::{MethodError, Picture, Source, ViewKey};
 
-/// How often in a row a view may be told something older than what it holds before that is believed.
-/// Servers that lag behind say so now and then; those that count anew go on doing so.
+/// Number of consecutive responses with an older index after which a view accepts one. A lagging
+/// server sends them occasionally; servers whose indexes were reset keep sending them.
 pub(super) const REGRESSIONS_MAX: u8 = 3;
-/// Least time between two reads of one view: what changes all the time is not read all the time.
+/// Minimum interval between two reads of one view, which throttles names that change constantly.
 pub(crate) const READ_GAP: Duration = Duration::from_millis(50);
 
-/// Times of the reads that keep views current.
+/// Timing of the reads that keep views up to date.
 #[derive(Clone, Debug, SmartDefault)]
 pub(super) struct Pace {
-    /// Reads that wait at a time. A few more places are left for `consul`.
+    /// Maximum number of concurrent blocking queries. It leaves a few connection permits for
+    /// `consul`.
     #[default(1_000)]
     pub(super) reads_max: usize,
-    /// How long each waits for a change, while there are no more views than that.
+    /// How long each query waits for a change, while there are no more views than that limit.
     #[default(Duration::from_secs(60))]
     pub(super) wait: Duration,
-    /// How long a round of all takes where there are more.
+    /// With more views, the time in which every view gets one query.
     #[default(Duration::from_secs(20))]
     pub(super) round: Duration,
-    /// How long the reads of `consul` wait: a fraction of the age from which an answer is stale.
+    /// How long reads of `consul` wait: a fraction of the age at which a DNS answer counts as
+    /// stale.
     #[default(Duration::from_secs(2))]
     pub(super) beat: Duration,
     /// How long the heartbeat of an agent without other views waits.
@@ -36,59 +38,59 @@ pub(super) struct Pace {
     /// See [`READ_GAP`].
     #[default(READ_GAP)]
     pub(super) gap: Duration,
-    /// Least time before the next read after a server has answered with an older index.
+    /// Minimum delay before the next read after a response with an older index.
     #[default(Duration::from_secs(3))]
     pub(super) behind: Duration,
-    /// How often an address is looked for again.
+    /// How often a polled view, such as an address, is read again.
     #[default(Duration::from_secs(5))]
     pub(super) address: Duration,
-    /// Longest time for an answer besides its wait.
+    /// Timeout of a read, on top of its wait.
     #[default(Duration::from_secs(5))]
     pub(super) limit: Duration,
-    /// First pause after a failure; each further one is twice as long.
+    /// Initial backoff after a failure. It doubles with each further failure.
     #[default(Duration::from_millis(100))]
     pub(super) retry_min: Duration,
-    /// Longest pause of `consul`, which finds out when servers are back.
+    /// Maximum backoff of the `consul` view, which detects when servers are back.
     #[default(Duration::from_secs(5))]
     pub(super) beat_retry_max: Duration,
-    /// Longest pause of the others, which are told that.
+    /// Maximum backoff of the other views, which are woken when that happens.
     #[default(Duration::from_secs(60))]
     pub(super) retry_max: Duration,
-    /// Up to so long after servers are back, so that not all begin together.
+    /// Maximum delay after such a wake-up, so that the views do not all restart together.
     #[default(Duration::from_millis(500))]
     pub(super) stagger: Duration,
 }
 
-/// The state that all followers share.
+/// The state that all watchers share.
 #[derive(Clone, Debug)]
 pub(super) struct Shared {
     pub(super) source: Arc<dyn Source>,
     pub(super) pace: Pace,
     pub(super) told: mpsc::Sender<ReadReport>,
-    /// Places for reads that wait.
+    /// Permits for blocking queries.
     pub(super) places: Arc<Semaphore>,
-    /// Views that there are.
+    /// The current number of views.
     pub(super) views: Arc<AtomicUsize>,
-    /// Has all followers read again soon: another server may be the one to ask.
+    /// Makes all watchers read again soon, because the server to use may have changed.
     pub(super) woken: watch::Sender<()>,
 }
 
-/// The report of a reading task to the keeper.
+/// A report from a fetch or a watcher to the view task.
 #[derive(Debug)]
 pub(super) enum ReadReport {
-    /// A read with waiting callers has ended.
+    /// A fetch that callers are waiting for has finished.
     Read {
         wanted: ViewKey,
         fresh: bool,
         outcome: Result<Picture, MethodError>,
     },
-    /// A view was read again; nothing has changed if there is no picture.
+    /// A watcher has read its view again. There is no update if nothing changed.
     Followed {
         wanted: ViewKey,
         life: u64,
         last_contact: Duration,
         picture: Option<Picture>,
     },
-    /// A server is there, and heard from the leader so long ago.
+    /// A server responded, and had last heard from the leader this long ago.
     Contact(Duration),
 }

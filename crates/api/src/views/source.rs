@@ -1,4 +1,4 @@
-//! The source of views: reads of one name at a time, and their results.
+//! The source of views: reads of one name at a time, and the updates that they return.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -14,42 +14,42 @@ use herald_types::{Consistency, Index, Node};
 use super::ViewKey;
 use crate::MethodError;
 
-/// Longest time without a word from a leader after which a server still counts as following one.
+/// Maximum time since a server's last contact with the leader for it to count as having one.
 pub(crate) const CONTACT_MAX: Duration = Duration::from_secs(5);
 
-/// How a read is made.
+/// The options of a view read.
 #[derive(Clone, Debug)]
 pub(crate) struct ReadOptions {
-    /// How fresh it must be.
+    /// The required consistency.
     pub(crate) consistency: Consistency,
-    /// It waits for an index above this one, unless that is zero.
+    /// The read blocks until the index exceeds this one, unless it is zero.
     pub(crate) index: Index,
-    /// Longest such wait.
+    /// Maximum time to block.
     pub(crate) wait: Duration,
-    /// Longest time for an answer besides the wait.
+    /// Timeout of the read, on top of the wait.
     pub(crate) limit: Duration,
-    /// Whether it keeps a view current.
+    /// Whether the read updates an existing view, rather than being an initial fetch.
     pub(crate) follows: bool,
 }
 
-/// A server's answer about one name.
+/// A server's response about one name.
 #[derive(Clone, Debug)]
 pub(crate) struct Picture {
-    /// Last index that changed what the read can see. What it tells is as new as this or newer.
+    /// The last index at which the result changed. The content is at least this new.
     pub(crate) index: Index,
     /// How long ago the server had last heard from the leader.
     pub(crate) last_contact: Duration,
-    /// Whether the server knew a leader, and had heard from it lately: else what it says may be old
-    /// however often it says so.
+    /// Whether the server knew a leader and had heard from it recently. If not, its data may be old
+    /// however often it repeats it.
     pub(crate) follows: bool,
-    /// What there is; `None` if it does not exist.
+    /// The data, or `None` if the name does not exist.
     pub(crate) content: Option<Content>,
 }
 
-/// The content of a name that exists.
+/// The data of a name that exists.
 #[derive(Clone, Debug)]
 pub(crate) enum Content {
-    /// A service: all of its instances, with their nodes and all checks that decide about them.
+    /// All instances of a service, with their nodes and the checks that determine their health.
     Service(Box<Catalog>),
     /// A node.
     Node(Arc<Node>),
@@ -66,20 +66,20 @@ impl Picture {
     }
 }
 
-/// A read under way.
+/// A view read in flight.
 pub(crate) type PictureFuture<'a> = BoxFuture<'a, Result<Picture, MethodError>>;
 
-/// The servers that views read from, or their stand-in in tests.
+/// The servers that views read from, or a fake in tests.
 pub(crate) trait Source: Debug + Send + Sync + 'static {
-    /// Reads one thing.
+    /// Reads one name.
     fn read<'a>(&'a self, wanted: &'a ViewKey, how: &'a ReadOptions) -> PictureFuture<'a>;
 
-    /// Whether calls go to another server than when this was last asked.
+    /// Returns whether calls have moved to another server since this was last called.
     fn take_moved(&self) -> bool;
 
-    /// Waits up to `wait` until `consul` has an index above `index`, or the server knows no leader.
-    /// Gives a picture without content; `None` if no answer comes within `limit` more, or the servers
-    /// take no heartbeats.
+    /// Waits up to `wait` until the index of `consul` exceeds `index`, or the server has no leader.
+    /// Returns an update without content, or `None` if the call times out or the servers do not
+    /// support heartbeats.
     fn heartbeat(
         &self,
         index: Index,

@@ -1,4 +1,5 @@
-//! Reads registrations from JSON into the records of the agent RPC, so that both are validated alike.
+//! Parses JSON registrations into the records of the agent RPC, so that both are validated the same
+//! way.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::{
     ServiceConnect, Text, Weights, json,
 };
 
-/// Fields that clients send back as they have read them, on every level; herald has no use for them.
+/// Fields that clients echo back from earlier reads, at any level. herald ignores them.
 const UNUSED: [&str; 6] = [
     "CreateIndex",
     "ModifyIndex",
@@ -26,7 +27,7 @@ const UNUSED: [&str; 6] = [
     "Token",
 ];
 
-/// Fields of a check's definition that the catalog does not show.
+/// Check definition fields that are ignored because the catalog does not show them.
 const UNUSED_OF_DEFINITION: [&str; 21] = [
     "AliasNode",
     "AliasService",
@@ -52,7 +53,7 @@ const UNUSED_OF_DEFINITION: [&str; 21] = [
 ];
 
 impl RegisterRequest<'_> {
-    /// Reads the body of `/v1/catalog/register`.
+    /// Parses the body of `/v1/catalog/register`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         fields.skip(&UNUSED);
         fields.skip(&["Locality"]);
@@ -73,7 +74,7 @@ impl RegisterRequest<'_> {
 }
 
 impl DeregisterRequest<'_> {
-    /// Reads the body of `/v1/catalog/deregister`.
+    /// Parses the body of `/v1/catalog/deregister`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         Self {
             datacenter: fields.get("Datacenter"),
@@ -86,7 +87,8 @@ impl DeregisterRequest<'_> {
 }
 
 impl NodeService<'_> {
-    /// Reads a service of any body, file or journal. Its name stands under the key `name`.
+    /// Parses a service from a request body, a file or the journal. `name` is the key that holds
+    /// the service's name.
     pub fn from_fields(fields: &mut Fields<'_>, name: &'static str) -> Self {
         Self {
             id: fields.get("ID"),
@@ -102,7 +104,7 @@ impl NodeService<'_> {
         }
     }
 
-    /// Adds the fields of a body that herald keeps only to give them back.
+    /// Adds the passthrough fields, which herald stores only to return them.
     pub fn with_extras(self, fields: &mut Fields<'_>) -> Self {
         Self {
             connect: fields.get("Connect"),
@@ -132,13 +134,13 @@ from_field! {
         port: fields.get::<u16>("Port").into(),
     }),
     Weights => |field| field.object(|fields| {
-        // As in Consul, a missing weight is 1 in a file and 0 in a body.
+        // As in Consul, a missing weight is 1 in a file and 0 in a request body.
         let missing = i64::from(fields.dialect() == Dialect::File);
         let mut weight = |name| fields.get::<Option<_>>(name).unwrap_or(missing);
         Self { passing: weight("Passing"), warning: weight("Warning") }
     }),
     ServiceConnect<'_> => |field| field.object(|fields| {
-        // A sidecar is a service of its own, which herald does not add.
+        // A sidecar would be a separate service, which herald does not register.
         fields.skip(&["SidecarService", "PeerMeta"]);
         Self { native: fields.get("Native"), ..Self::default() }
     }),
@@ -166,7 +168,8 @@ impl<T> From<Vec<(String, T)>> for Map<'_, T> {
     }
 }
 
-/// Reads a service's `Port`. Without one, the default among its named `Ports` counts, or else the first.
+/// Parses a service's `Port`. If it is unset, uses the default among the named `Ports`, or else the
+/// first.
 fn port(fields: &mut Fields<'_>) -> u16 {
     let port: u16 = fields.get("Port");
     let named: Vec<(bool, u16)> = fields.with("Ports", |ports| {
@@ -182,7 +185,7 @@ fn port(fields: &mut Fields<'_>) -> u16 {
     default.map_or(port, |(_, port)| *port)
 }
 
-/// Reads the index that a transaction compares. It must come before [`UNUSED`] is skipped.
+/// Parses the index that a transaction compares. Must be called before [`UNUSED`] is skipped.
 fn modify_index(fields: &mut Fields<'_>) -> u64 {
     fields.get("ModifyIndex")
 }
@@ -280,7 +283,7 @@ fn address(field: &mut Field<'_>) -> Option<Text<'static>> {
     Some(field.get::<Address>()?.to_string().into())
 }
 
-/// Encodes `value` in msgpack, unless it is nested too deeply to be read back.
+/// Encodes `value` as msgpack, unless it is nested too deeply to be decoded again.
 fn raw(field: &Field<'_>, value: &Value) -> Option<Raw<'static>> {
     let mut octets = Vec::new();
     json::write(value, &mut Writer::old(&mut octets));
@@ -308,7 +311,7 @@ mod tests {
         read.unwrap().0.validate().unwrap().1
     }
 
-    /// Else its agent would write it anew at every full sync.
+    /// Otherwise its agent would re-register it at every full sync.
     #[test]
     fn what_is_kept_is_the_same_after_its_way_to_a_server() {
         let proxy = json!({"Config": {"a": 0}, "Upstreams": [], "Mode": "", "LocalServicePort": 1,

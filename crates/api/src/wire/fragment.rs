@@ -1,4 +1,4 @@
-//! Reads the rows of a server's answer into a fragment of the catalog, one by one.
+//! Decodes the rows of a server's response into a catalog fragment, one at a time.
 
 use herald_base::msgpack::Reader;
 use herald_store::catalog::fragment::{Fragment, Owner, Stamps};
@@ -11,7 +11,7 @@ use super::{
     NodeService, QueryMeta,
 };
 
-/// What the rows of an answer are.
+/// The kind of rows in a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rows {
     /// `Catalog.ListNodes`.
@@ -27,7 +27,7 @@ pub(crate) enum Rows {
 }
 
 impl Rows {
-    /// The field that they stand in.
+    /// Returns the response field that holds the rows.
     fn field(self) -> &'static str {
         match self {
             Self::Nodes | Self::Health => "Nodes",
@@ -54,11 +54,11 @@ impl Rows {
     }
 }
 
-/// Reads an answer: its rows, which are `rows`, into a fragment, and what is said of them. Rows
-/// with names that nothing can have are left out.
+/// Decodes the `rows` of a response into a fragment, and returns the response's metadata. Rows with
+/// invalid names are skipped.
 ///
 /// # Errors
-/// [`DecodeError`]; some rows may be in the fragment.
+/// [`DecodeError`]; the fragment may then hold some of the rows.
 pub(crate) fn read_answer<'a>(
     octets: &'a [u8],
     rows: Rows,
@@ -78,7 +78,7 @@ pub(crate) fn read_answer<'a>(
     Ok(meta)
 }
 
-/// A node and its services by id. The services may come first.
+/// Decodes a node and its services by ID. The services may precede the node.
 fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeError> {
     let mut node = None;
     let mut services = None;
@@ -86,6 +86,7 @@ fn read_node(reader: &mut Reader<'_>, into: &mut Fragment) -> Result<(), DecodeE
         match reader.octets()? {
             b"Node" => node = Option::<Node<'_>>::read(reader)?,
             b"Services" => {
+                // Remember the position, and decode the services once the node is known.
                 services = Some(reader.clone());
                 reader.skip()?;
             }

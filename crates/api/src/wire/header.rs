@@ -1,4 +1,4 @@
-//! The fields that all requests share: a [`RequestContext`] on the agent RPC.
+//! The fields that all requests share: the agent RPC form of a [`RequestContext`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,13 +26,13 @@ record! {
     WriteHeader<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Token" token: Text<'a>,
-        // Set by a server of herald that calls another datacenter.
+        // Set by a herald server that calls another datacenter.
         "CrossedWAN" has_crossed: bool [later],
     }
 }
 
 impl<'a> WriteHeader<'a> {
-    /// Makes the header of a call to `datacenter`.
+    /// Creates the header of a call to `datacenter`.
     pub(crate) fn new(context: &'a RequestContext, datacenter: &'a Datacenter) -> Self {
         Self {
             datacenter: datacenter.as_str().into(),
@@ -43,13 +43,14 @@ impl<'a> WriteHeader<'a> {
 }
 
 impl<'a> Header<'a> {
-    /// Makes the header of a read in `datacenter` that may wait for this long.
+    /// Creates the header of a read in `datacenter` that may block for `wait`.
     pub(crate) fn new(
         context: &'a RequestContext,
         datacenter: &'a Datacenter,
         wait: Duration,
     ) -> Self {
-        // A server takes no time for its default, which is minutes: send no index then.
+        // A server reads a zero wait as its default of several minutes, so send no index in that
+        // case.
         let index = context.index.filter(|_| wait >= Duration::from_millis(1));
         Self {
             allow_stale: context.consistency == Consistency::Stale,
@@ -61,7 +62,8 @@ impl<'a> Header<'a> {
         }
     }
 
-    /// Gives the context of a call from `source`; without a datacenter if its name is invalid.
+    /// Converts the header to the context of a call from `source`. An invalid datacenter name
+    /// becomes `None`.
     pub(crate) fn into_context(self, source: IpAddr) -> RequestContext {
         let filled = |text: Text<'_>| (!text.is_empty()).then(|| text.into());
         RequestContext {
@@ -87,7 +89,7 @@ impl<'a> Header<'a> {
     }
 }
 
-/// Sets the fields of `header` in an encoded request, and leaves the others as they are.
+/// Sets the fields of `header` in an encoded request, leaving the other fields unchanged.
 pub(crate) fn with_header(request: &[u8], header: &impl Encode) -> Result<Vec<u8>, DecodeError> {
     let (header, mut fields) = (encode(header), BTreeMap::new());
     for mut reader in [request, &header].map(Reader::new) {

@@ -2,11 +2,11 @@
 
 use super::{Map, QueryMeta, QueryOptions, Text, record};
 
-/// Name of the method that lists and changes gossip keys.
+/// The name of the method that lists and changes gossip keys.
 pub(crate) const KEYRING_OPERATION: &str = "Internal.KeyringOperation";
 
 record! {
-    /// Sends an event to all agents.
+    /// A request to broadcast an event to all agents.
     EventFireRequest<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Name" name: Text<'a>,
@@ -16,7 +16,7 @@ record! {
 }
 
 record! {
-    /// Has the members of the pools do something with their keys.
+    /// A request to run a keyring operation on the members of the pools.
     KeyringRequest<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Forwarded" forwarded: bool,
@@ -29,7 +29,7 @@ record! {
 }
 
 record! {
-    /// What the members of one pool answered.
+    /// The aggregated responses of one pool's members.
     KeyringResponse<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Error" error: Text<'a>,
@@ -43,7 +43,7 @@ record! {
 }
 
 record! {
-    /// What the members of all pools answered.
+    /// The responses of all pools.
     KeyringReply<'a> {
         "Responses" responses: Vec<KeyringResponse<'a>>,
         flatten { meta: QueryMeta<'a> }
@@ -57,7 +57,7 @@ record! {
         "ServiceKind" kind: Text<'a>,
         "Source" source: super::QuerySource<'a>,
         "UseServiceKind" use_kind: bool,
-        // Agents of herald select by these. No names mean all services.
+        // Selectors that only herald agents send. An empty list of names means all services.
         "HealthFilterType" health_filter: i64 [later],
         "NodeMetaFilters" node_meta: Option<Map<'a, Text<'a>>> [later],
         "ServiceNames" service_names: Vec<Text<'a>> [later],

@@ -1,7 +1,8 @@
-//! Shows the fields of records in JSON, and converts opaque values between msgpack and JSON.
+//! Rules for serializing record fields as JSON, and conversion of opaque values between msgpack and
+//! JSON.
 //!
-//! Clients tell `null`, `[]`, `{}` and a missing key apart. A rule gives the value to show, or `None` to
-//! leave the key out.
+//! Clients distinguish `null`, `[]`, `{}` and a missing key. A rule returns the value to serialize,
+//! or `None` to omit the key.
 #![expect(
     clippy::ref_option,
     clippy::unnecessary_wraps,
@@ -22,27 +23,27 @@ use herald_types::Timestamp;
 use super::record::is_zero;
 use super::value::{Blob, Map, Part, Raw};
 
-/// Leaves out a field that only the agent RPC has.
+/// Omits a field that only the agent RPC has.
 pub(crate) fn hidden<T>(_: &T) -> Option<()> {
     None
 }
 
-/// Leaves out the zero of a type.
+/// Omits a zero value.
 pub(crate) fn omit_zero<T: Default + PartialEq>(value: &T) -> Option<&T> {
     (!is_zero(value)).then_some(value)
 }
 
-/// Leaves out a map that is nil or empty.
+/// Omits a map that is nil or empty.
 pub(crate) fn omit_empty<'m, 'a, T>(map: &'m Option<Map<'a, T>>) -> Option<&'m Map<'a, T>> {
     map.as_ref().filter(|map| !map.0.is_empty())
 }
 
-/// Shows nil as `[]`.
+/// Serializes nil as `[]`.
 pub fn list<T>(list: &Option<Vec<T>>) -> Option<&[T]> {
     Some(list.as_deref().unwrap_or_default())
 }
 
-/// Shows nanoseconds like `1m30s`, and leaves out zero.
+/// Formats nanoseconds like `1m30s`, and omits zero.
 pub(crate) fn duration(nanoseconds: &i64) -> Option<String> {
     let nanoseconds = u64::try_from(*nanoseconds).ok().filter(|it| *it > 0)?;
     Some(herald_types::duration::format(Duration::from_nanos(
@@ -50,12 +51,12 @@ pub(crate) fn duration(nanoseconds: &i64) -> Option<String> {
     )))
 }
 
-/// Shows milliseconds since 1970 as RFC 3339 writes a time, and leaves out zero.
+/// Formats Unix milliseconds as an RFC 3339 time, and omits zero.
 pub fn time(milliseconds: &u64) -> Option<String> {
     Utc::of(Timestamp(*milliseconds)).map(|time| time.to_string())
 }
 
-/// Shows the fields of a mesh proxy that are set.
+/// Serializes the fields of a mesh proxy that are set.
 pub(crate) fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
     let value = omit_zero(proxy).and_then(|proxy| serde_json::to_value(proxy).ok());
     let mut others = match value.map(without_zeros) {
@@ -74,12 +75,12 @@ pub(crate) fn proxy(proxy: &(impl Serialize + Default + PartialEq)) -> Option<Pr
     })
 }
 
-/// Shows a mesh proxy if any of its fields is set.
+/// Serializes a mesh proxy only if at least one of its fields is set.
 pub(crate) fn filled_proxy(fields: &(impl Serialize + Default + PartialEq)) -> Option<ProxyFields> {
     proxy(fields).filter(|shown| Some(shown) != proxy(&()).as_ref())
 }
 
-/// A mesh proxy in JSON. Clients expect two of its fields in every service.
+/// A mesh proxy in JSON. Clients expect `MeshGateway` and `Expose` in every service.
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct ProxyFields {
@@ -89,8 +90,8 @@ pub(crate) struct ProxyFields {
     expose: Value,
 }
 
-/// Leaves out fields that have the zero of their type, as the HTTP API does. `Config` is opaque:
-/// there a zero may mean something.
+/// Removes zero-valued fields, as the HTTP API does. `Config` is opaque and left alone, since a
+/// zero there may be meaningful.
 fn without_zeros(value: Value) -> Value {
     let says_something = |value: &Value| match value {
         Value::Null => false,
@@ -122,7 +123,7 @@ impl<T: Serialize> Serialize for Map<'_, T> {
     }
 }
 
-/// The JSON writer of `http` shows octets in base64.
+/// The HTTP layer's JSON writer encodes bytes as base64.
 impl Serialize for Blob<'_> {
     fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
         if self.0.is_empty() {
@@ -145,10 +146,10 @@ impl Serialize for Part<'_> {
     }
 }
 
-/// The next value. Text that is no UTF-8 is replaced.
+/// Decodes the next msgpack value as JSON. Invalid UTF-8 is replaced.
 ///
 /// # Errors
-/// [`ReadError`]; also for numbers that JSON cannot have.
+/// [`ReadError`] for malformed input, or a number that JSON cannot represent.
 pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
     let text = |reader: &mut Reader<'_>| Ok(String::from_utf8_lossy(reader.octets()?).into_owned());
     Ok(match reader.rest().first() {
@@ -172,7 +173,7 @@ pub(crate) fn read(reader: &mut Reader<'_>) -> Result<Value, ReadError> {
     })
 }
 
-/// Appends `value`.
+/// Appends `value` as msgpack.
 pub(crate) fn write(value: &Value, writer: &mut Writer<'_>) {
     match value {
         Value::Null => writer.nil(),

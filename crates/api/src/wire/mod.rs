@@ -1,11 +1,12 @@
 //! Requests and rows of the API, with the field names of Consul's Go structs.
 //!
-//! `record` defines each once, for the msgpack of the agent RPC and the JSON of HTTP. Rows borrow their
-//! text from the state or from a server's answer. An absent or nil field reads as the zero of its
-//! type, and unknown keys are skipped. The methods validate what was read.
+//! `record` defines each type once, for both the msgpack of the agent RPC and the JSON of HTTP.
+//! Rows borrow their strings from the state or from a server's response. A missing or nil field
+//! decodes as its type's zero value, and unknown keys are skipped. The methods validate what was
+//! decoded.
 //!
-//! `node` and `service` have the rows. A registration is read from JSON in `body`, refused or accepted in
-//! `validate`, and becomes entries of the catalog in `model`.
+//! `node` and `service` define the rows. A registration is parsed from JSON in `body`, checked in
+//! `validate`, and converted to catalog entries in `model`.
 //!
 //! Source: the recorded calls in `tests/vectors/rpc`.
 

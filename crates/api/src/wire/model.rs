@@ -1,7 +1,8 @@
-//! Turns rows into entries of the catalog.
+//! Converts rows to catalog entries.
 //!
-//! A row with an impossible name or status gives no entry. Other values out of range become their
-//! defaults, as rows of foreign servers need; `validate` refuses those in registrations.
+//! A row with an invalid name or status yields no entry. Other out-of-range values become their
+//! defaults, so that rows from other servers are tolerated; `validate` rejects such values in
+//! registrations.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use herald_types::{
 use super::rest::{CheckRest, RestRecord as _, ServiceRest};
 use super::{HealthCheck, HealthCheckDefinition, Map, Node, NodeService, Text};
 
-/// Refusal of a well-formed registration. Nothing was changed.
+/// A well-formed registration with invalid content. No state changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
     /// `Node` is missing.
@@ -24,7 +25,7 @@ pub enum RegisterError {
     /// `Address` is missing.
     #[error("Must provide address if SkipNodeUpdate is not set")]
     NoAddress,
-    /// A service has an id but no name.
+    /// A service has an ID but no name.
     #[error("Must provide service name with ID")]
     NoServiceName,
     /// A service's address is `0.0.0.0` or `::`.
@@ -33,10 +34,10 @@ pub enum RegisterError {
     /// A port is out of range.
     #[error("Invalid port {0}: it must be between 0 and 65535")]
     Port(i64),
-    /// `Datacenter` names none that is known.
+    /// `Datacenter` is not a known datacenter.
     #[error("No path to datacenter")]
     NoPathToDatacenter,
-    /// `ID` is no UUID.
+    /// `ID` is not a UUID.
     #[error("Bad node ID: {0}")]
     NodeId(#[from] NodeIdError),
     /// A check names another node.
@@ -47,19 +48,19 @@ pub enum RegisterError {
         /// Node of the registration.
         node: String,
     },
-    /// A name or id that could never be answered, or is too long.
+    /// A name or ID is invalid or too long.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// A status outside the three.
+    /// The status is not passing, warning or critical.
     #[error(transparent)]
     Status(#[from] StatusError),
-    /// Weights outside their range.
+    /// The weights are out of range.
     #[error(transparent)]
     Weights(#[from] WeightsError),
 }
 
 impl Node<'_> {
-    /// Gives the node.
+    /// Converts the row to a catalog node.
     pub fn into_model(self) -> Result<types::Node, NameError> {
         let tagged = pairs(self.tagged_addresses);
         let tagged = tagged.map(|(label, text)| (label.into(), Address::from_text(&text)));
@@ -74,9 +75,10 @@ impl Node<'_> {
 }
 
 impl NodeService<'_> {
-    /// Gives the service. Its id is its name where the row has none.
+    /// Converts the row to a catalog service. A missing ID defaults to the name.
     pub fn into_model(self) -> Result<Service, NameError> {
-        // Tags that others may change are given back as a list in any case.
+        // With `EnableTagOverride` the tags are always returned as a list, so this need not be
+        // recorded.
         let has_empty_tags = self.tags == Some(Vec::new()) && !self.enable_tag_override;
         let rest = ServiceRest {
             connect: self.connect,
@@ -110,7 +112,7 @@ impl NodeService<'_> {
 }
 
 impl HealthCheck<'_> {
-    /// Gives the check.
+    /// Converts the row to a catalog check.
     pub(crate) fn into_model(self) -> Result<Check, RegisterError> {
         let definition = definition(self.definition.clone());
         let rest = CheckRest {
@@ -133,7 +135,7 @@ impl HealthCheck<'_> {
     }
 }
 
-/// Parses a text of a request, where the empty text stands for a missing value.
+/// Parses a request field in which the empty string means a missing value.
 pub fn parse_filled<T: FromStr>(text: &str) -> Result<Option<T>, T::Err> {
     (!text.is_empty()).then(|| text.parse()).transpose()
 }
@@ -167,7 +169,7 @@ fn definition(definition: HealthCheckDefinition<'_>) -> CheckDefinition {
     }
 }
 
-/// Zero, and what is less, is not set.
+/// Converts nanoseconds to a duration. Zero and negative values mean unset.
 fn duration(nanoseconds: i64) -> Option<Duration> {
     let nanoseconds = u64::try_from(nanoseconds).ok()?;
     (nanoseconds > 0).then(|| Duration::from_nanos(nanoseconds))

@@ -26,7 +26,7 @@ record! {
 }
 
 record! {
-    /// A node with everything on it.
+    /// A node with its services and checks.
     NodeInfo<'a> {
         "ID" id: Text<'a>,
         "Node" node: Text<'a>,
@@ -54,7 +54,7 @@ record! {
         "Interval" interval: Text<'a> [later] => omit_zero,
         "Timeout" timeout: Text<'a> [later] => omit_zero,
         "ExposedPort" exposed_port: i64 [later] => omit_zero,
-        // When a check that does not pass got its status. Told to agents of herald, which ask for it.
+        // When a failing check entered its status. Sent only to herald agents that request it.
         "Since" since: u64 [later] => hidden,
         "Definition" definition: HealthCheckDefinition<'a>,
         "CreateIndex" create_index: u64,
@@ -63,7 +63,7 @@ record! {
 }
 
 record! {
-    /// What a check does, where the catalog is told; times are in nanoseconds.
+    /// A check's definition, if the catalog was given one. Durations are in nanoseconds.
     HealthCheckDefinition<'a> {
         "Interval" interval: i64 => duration,
         "Timeout" timeout: i64 => duration,
@@ -95,7 +95,7 @@ record! {
 }
 
 impl<'a> Node<'a> {
-    /// As the catalog has it.
+    /// Creates the row for a catalog node.
     pub fn new(entry: &'a NodeEntry, datacenter: &'a Datacenter) -> Self {
         let node = &*entry.node;
         Self {
@@ -112,7 +112,7 @@ impl<'a> Node<'a> {
 }
 
 impl<'a> NodeInfo<'a> {
-    /// As the catalog has it.
+    /// Creates the row for a catalog node with its services and checks.
     pub fn new(entry: &'a NodeEntry) -> Self {
         let node = &*entry.node;
         let check =
@@ -130,7 +130,7 @@ impl<'a> NodeInfo<'a> {
 }
 
 impl<'a> HealthCheck<'a> {
-    /// As the catalog has it; `instance` is the one that it belongs to.
+    /// Creates the row for a catalog check, which belongs to `instance` or else to the node.
     pub(crate) fn new(
         node: &'a NodeEntry,
         entry: &'a CheckEntry,
@@ -144,16 +144,16 @@ impl<'a> HealthCheck<'a> {
         }
     }
 
-    /// Reads the status. An unknown one counts as critical.
+    /// Parses the status. An unknown status counts as critical.
     pub(crate) fn status(&self) -> Status {
         self.status.parse().unwrap_or(Status::Critical)
     }
 
-    /// The check itself, without its indexes; `service` is the one that it belongs to.
+    /// Creates the row for a check, without indexes. `service` is the service that it belongs to.
     pub(super) fn plain(check: &'a Check, node: &'a str, service: Option<&'a Service>) -> Self {
         let service_id = check.service_id.as_ref().map_or("", |id| id.as_str());
         let rest = CheckRest::kept(check.rest.as_ref());
-        // The tags are its service's, also where those were sent empty.
+        // The tags are the service's, and stay an empty list if they were sent as one.
         let tags = service.and_then(|service| {
             let sent_empty = || ServiceRest::kept(service.rest.as_ref()).tags;
             filled(texts(&service.tags)).or_else(sent_empty)
@@ -179,7 +179,7 @@ impl<'a> HealthCheck<'a> {
 }
 
 impl<'a> HealthCheckDefinition<'a> {
-    /// Without the fields that [`CheckDefinition`] has.
+    /// Clears the fields that [`CheckDefinition`] stores, leaving the passthrough fields.
     pub(super) fn unmodelled(self) -> Self {
         Self {
             deregister_critical_service_after: 0,
@@ -194,7 +194,7 @@ impl<'a> HealthCheckDefinition<'a> {
         }
     }
 
-    /// Adds the fields that the catalog knows.
+    /// Fills in the fields that the catalog stores.
     fn with(self, definition: Option<&'a CheckDefinition>) -> Self {
         let Some(definition) = definition else {
             return self;
@@ -221,19 +221,19 @@ impl<'a> HealthCheckDefinition<'a> {
     }
 }
 
-/// What a row says of a node's id; nothing where it has none.
+/// Formats a node ID for a row, or returns an empty string if there is none.
 pub(super) fn id_of<'a>(id: Option<NodeId>) -> Text<'a> {
     id.map(|id| id.to_string()).unwrap_or_default().into()
 }
 
-/// Metadata; nil where there is none.
+/// Converts metadata for a row; nil if it is empty.
 pub(crate) fn meta_of(meta: &Meta) -> Option<Map<'_, Text<'_>>> {
     let pairs = meta.iter().map(|(key, value)| (key.into(), value.into()));
     let pairs: Vec<_> = pairs.collect();
     (!pairs.is_empty()).then_some(Map(pairs))
 }
 
-/// Further addresses of a node; nil where there are none.
+/// Converts a node's tagged addresses for a row; nil if there are none.
 pub(super) fn addresses_of(node: &Model) -> Option<Map<'_, Text<'_>>> {
     let pairs = node.tagged_addresses.iter();
     let pairs = pairs.map(|(name, address)| ((&**name).into(), address.to_string().into()));
@@ -241,17 +241,17 @@ pub(super) fn addresses_of(node: &Model) -> Option<Map<'_, Text<'_>>> {
     (!pairs.is_empty()).then_some(Map(pairs))
 }
 
-/// Tags as they were registered.
+/// Borrows tags for a row, in their registered order.
 pub(super) fn texts(tags: &[std::sync::Arc<str>]) -> Vec<Text<'_>> {
     tags.iter().map(|tag| (&**tag).into()).collect()
 }
 
-/// Nil instead of an empty list.
+/// Turns an empty list into nil.
 pub(crate) fn filled<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
-/// Counts nanoseconds as Go does; no time is zero.
+/// Converts a duration to Go's nanoseconds; `None` becomes zero.
 pub fn nanoseconds(time: Option<Duration>) -> i64 {
     time.map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))
 }

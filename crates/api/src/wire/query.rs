@@ -1,9 +1,9 @@
-//! The parts of every read: its options, the place of its caller, and the index of its result.
+//! The parts common to all reads: their options, the caller's location, and the response metadata.
 
 use super::{Text, record};
 
 record! {
-    /// How a read is to be served.
+    /// Options that control how a read is served.
     QueryOptions<'a> {
         "AllowStale" allow_stale: bool,
         "Filter" filter: Text<'a>,
@@ -21,7 +21,7 @@ record! {
 }
 
 record! {
-    /// Where a caller is: results are sorted by their distance from this node.
+    /// The caller's location. Results are sorted by their distance from this node.
     QuerySource<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Ip" ip: Text<'a>,
@@ -31,7 +31,7 @@ record! {
 }
 
 record! {
-    /// What is said of the result of a read.
+    /// The metadata of a read's response.
     QueryMeta<'a> {
         "ConsistencyLevel" consistency_level: Text<'a>,
         "Index" index: u64,

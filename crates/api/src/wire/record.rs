@@ -1,10 +1,10 @@
-//! Defines a request or row once, for msgpack and JSON.
+//! The `record!` macro, which defines a request or row once for both msgpack and JSON.
 
 use herald_base::msgpack::{Reader, Writer};
 
 use super::value::{DecodeError, Encode, Fields};
 
-/// Defines a struct with the names of its fields on the wire.
+/// Defines a struct together with the wire names of its fields.
 ///
 /// ```text
 /// record! {
@@ -17,10 +17,10 @@ use super::value::{DecodeError, Encode, Fields};
 /// }
 /// ```
 ///
-/// - JSON has the keys in this order; msgpack has them sorted, as Go writes them.
-/// - `=> rule` names the function of [`super::json`] that shows the field in JSON.
-/// - `[later]` marks a field that Consul 1.8 lacks: msgpack has it only if it is not zero.
-/// - `flatten` embeds the fields of another record, as Go does. Such a record has no JSON.
+/// - JSON keys are in declaration order; msgpack keys are sorted, as Go writes them.
+/// - `=> rule` names the function in [`super::json`] that serializes the field as JSON.
+/// - `[later]` marks a field that Consul 1.8 does not have; msgpack omits it when it is zero.
+/// - `flatten` embeds the fields of another record, as Go does. Such a record has no JSON form.
 #[macro_export]
 macro_rules! record {
     (
@@ -95,7 +95,8 @@ macro_rules! record {
                 const KEYS: &[&str] = &[$($key),*];
                 $(let $field = record!(@is_sent self.$field, $($later)?);)*
                 writer.map(0 $(+ usize::from($field))*);
-                // The compiler sorts the keys: long answers spend their time here.
+                // Key order is computed at compile time, because this is the hot path of large
+                // responses.
                 for place in 0..KEYS.len() {
                     $(if place == const { record::rank(KEYS, $key) } && $field {
                         writer.raw(const { &record::key::<{ $key.len() + 1 }>($key) });
@@ -124,7 +125,7 @@ macro_rules! record {
 
 pub use record;
 
-/// Reads a map into a structure.
+/// Decodes a map into a record, skipping unknown keys.
 ///
 /// # Errors
 /// [`DecodeError`].
@@ -139,12 +140,12 @@ pub fn read_fields<'a, T: Fields<'a>>(reader: &mut Reader<'a>) -> Result<T, Deco
     Ok(fields)
 }
 
-/// Whether a field has the zero of its type, as Go writes where nothing was set.
+/// Returns whether a field has its type's zero value, which Go writes for unset fields.
 pub(crate) fn is_zero<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Writes a structure that takes in others as a map with its keys in order.
+/// Encodes a record that embeds others as one map with sorted keys.
 pub(crate) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>) {
     let mut fields = Vec::with_capacity(24);
     record.give(&mut fields);
@@ -153,7 +154,7 @@ pub(crate) fn write_fields<'a>(record: &impl Fields<'a>, writer: &mut Writer<'_>
     write_pairs(&fields, writer);
 }
 
-/// Writes keys and values, without the head of their map.
+/// Encodes keys and values without the map header.
 pub(crate) fn write_pairs(fields: &[(&str, &dyn Encode)], writer: &mut Writer<'_>) {
     for (key, value) in fields {
         writer.text(key);
@@ -181,7 +182,7 @@ const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
     one.is_empty() && !other.is_empty()
 }
 
-/// Encodes a key while compiling, so that writing it is one copy of a known length.
+/// Encodes a key at compile time, so that writing it is a single fixed-size copy.
 pub const fn key<const OCTETS: usize>(key: &str) -> [u8; OCTETS] {
     assert!(key.len() < 32, "a longer key is no fixstr");
     let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; OCTETS];

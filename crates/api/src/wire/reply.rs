@@ -1,4 +1,4 @@
-//! Results of reads, as callers read them.
+//! Read responses as a caller decodes them. Used only in tests.
 
 use super::{
     CheckServiceNode, HealthCheck, Map, Node, NodeInfo, NodeServiceList, NodeServices, QueryMeta,
@@ -31,7 +31,7 @@ record! {
 }
 
 record! {
-    /// A node and its services by id.
+    /// A node and its services by ID.
     NodeServicesReply<'a> {
         "NodeServices" node_services: Option<NodeServices<'a>>,
         flatten { meta: QueryMeta<'a> }
@@ -63,7 +63,7 @@ record! {
 }
 
 record! {
-    /// Nodes with everything on them.
+    /// Nodes with their services and checks.
     NodeDumpReply<'a> {
         "Dump" dump: Option<Vec<NodeInfo<'a>>>,
         flatten { meta: QueryMeta<'a> }
@@ -71,7 +71,7 @@ record! {
 }
 
 record! {
-    /// Where nodes are, as reads answer it.
+    /// Node coordinates.
     LocationsReply<'a> {
         "Coordinates" locations: Option<Vec<LocationRecord>>,
         flatten { meta: QueryMeta<'a> }

@@ -25,7 +25,8 @@ record! {
         "ServiceTags" service_tags: Option<Vec<Text<'a>>>,
         "Source" source: QuerySource<'a>,
         "TagFilter" tag_filter: bool,
-        // Agents of herald: they take doubted nodes, which others are not shown.
+        // Set by herald agents, which want the instances on unreachable nodes that other callers do
+        // not get.
         "Doubted" doubted: bool [later],
         "HealthFilterType" health_filter: i64 [later],
         flatten { options: QueryOptions<'a> }
@@ -72,7 +73,7 @@ record! {
 }
 
 record! {
-    /// A removal by an agent of herald, which says for which machine it speaks.
+    /// A deregistration from a herald agent, which includes its node ID.
     OwnDeregisterRequest<'a> {
         "NodeID" node_id: Text<'a> [later],
         flatten { request: DeregisterRequest<'a> }

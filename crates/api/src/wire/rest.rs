@@ -1,6 +1,8 @@
-//! Fields of services and checks that herald does not use, kept to be given back: see [`Rest`].
+//! Passthrough fields: service and check fields that herald does not use, and stores only to return
+//! them. See [`Rest`].
 //!
-//! **Invariant**: names are only added. What one release has kept, later ones give back.
+//! **Invariant**: field names are only ever added, so later releases return whatever an earlier one
+//! stored.
 
 use herald_types::Rest;
 
@@ -11,8 +13,8 @@ use super::{
 };
 
 record! {
-    /// What is kept of a service. Tags and metadata stand here only where an agent has said that
-    /// there are none: an empty list is not equal to none at all.
+    /// The passthrough fields of a service. Tags and metadata appear here only if an agent sent
+    /// them empty, because empty and nil are not equal.
     ServiceRest<'a> {
         "Connect" connect: ServiceConnect<'a> [later],
         "Kind" kind: Text<'a> [later],
@@ -25,7 +27,7 @@ record! {
 }
 
 record! {
-    /// What is kept of a check.
+    /// The passthrough fields of a check.
     CheckRest<'a> {
         "Definition" definition: HealthCheckDefinition<'a> [later],
         "ExposedPort" exposed_port: i64 [later],
@@ -34,15 +36,16 @@ record! {
     }
 }
 
-/// A record that the catalog keeps as a [`Rest`].
+/// A record that the catalog stores as a [`Rest`].
 pub(super) trait RestRecord<'a>: Decode<'a> + Encode + Default + PartialEq {
-    /// Decodes a kept record. Were its octets damaged, the agent would write its entry anew.
+    /// Decodes a stored record. Corrupt bytes yield the default, and the agent then re-registers
+    /// the entry.
     fn kept(rest: Option<&'a Rest>) -> Self {
         rest.and_then(|rest| decode(rest.octets()).ok())
             .unwrap_or_default()
     }
 
-    /// Encodes the record, unless it says nothing.
+    /// Encodes the record for storage, or returns `None` if all of its fields are zero.
     fn keep(&self) -> Option<Rest> {
         Rest::new((!is_zero(self)).then(|| encode(self))?)
     }

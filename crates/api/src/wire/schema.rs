@@ -6,19 +6,20 @@ use serde_json::{Value as Json, json};
 
 use super::value::{Blob, Map, Part, Raw, Text};
 
-/// The schemas of records by name; other schemas refer to them.
+/// The schemas of records by name, for other schemas to refer to.
 pub type Named = BTreeMap<&'static str, Json>;
 
-/// The [`Schema::schema`] of some type.
+/// A pointer to the [`Schema::schema`] of some type.
 pub type Describe = fn(&mut Named) -> Json;
 
 /// A type that can be a field of a record.
 pub trait Schema {
-    /// Gives the schema of the type, and adds the records in it to `named`.
+    /// Returns the type's schema, and adds the records that it contains to `named`.
     fn schema(named: &mut Named) -> Json;
 }
 
-/// Adds a record whose fields have a key and a rule of [`super::json`] each, and refers to it.
+/// Adds the schema of a record and returns a reference to it. Each field has a key and a rule from
+/// [`super::json`].
 pub fn record(name: &'static str, fields: &[(&str, &str, Describe)], named: &mut Named) -> Json {
     let (mut properties, mut required) = (json!({}), Vec::new());
     for &(key, rule, describe) in fields {
@@ -40,7 +41,7 @@ pub fn record(name: &'static str, fields: &[(&str, &str, Describe)], named: &mut
     reference(name)
 }
 
-/// Refers to a named schema.
+/// Returns a reference to a named schema.
 pub fn reference(name: &str) -> Json {
     json!({"$ref": format!("#/components/schemas/{name}")})
 }
@@ -50,12 +51,12 @@ pub fn list(item: &Json) -> Json {
     json!({"type": "array", "items": item})
 }
 
-/// Describes an object with free keys.
+/// Describes an object with arbitrary keys.
 pub fn map(value: &Json) -> Json {
     json!({"type": "object", "additionalProperties": value})
 }
 
-/// Allows `null` besides `value`.
+/// Allows `null` in addition to `value`.
 pub fn optional(value: &Json) -> Json {
     json!({"anyOf": [value, {"type": "null"}]})
 }

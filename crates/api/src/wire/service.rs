@@ -31,7 +31,7 @@ record! {
 }
 
 record! {
-    /// One of a service's further addresses.
+    /// A tagged address of a service.
     ServiceAddress<'a> {
         "Address" address: Text<'a>,
         "Port" port: i64,
@@ -39,7 +39,7 @@ record! {
 }
 
 record! {
-    /// Where an instance runs, in the words of a cloud.
+    /// The cloud region and zone in which an instance runs.
     Locality<'a> {
         "Region" region: Text<'a>,
         "Zone" zone: Text<'a>,
@@ -47,7 +47,7 @@ record! {
 }
 
 record! {
-    /// Shares of the answers.
+    /// An instance's weights in DNS answers, by health status.
     Weights {
         "Passing" passing: i64,
         "Warning" warning: i64,
@@ -55,7 +55,7 @@ record! {
 }
 
 record! {
-    /// Whether a service is in a mesh by itself.
+    /// Whether a service joins the mesh natively.
     ServiceConnect<'a> {
         "Native" native: bool => omit_zero,
         "SidecarService" sidecar_service: Raw<'a> => hidden,
@@ -64,7 +64,7 @@ record! {
 }
 
 record! {
-    /// What a proxy of a mesh stands for; carried as it is.
+    /// The configuration of a mesh proxy, passed through unchanged.
     Proxy<'a> {
         "Config" config: Raw<'a>,
         "DestinationServiceID" destination_service_id: Text<'a>,
@@ -84,7 +84,7 @@ record! {
 }
 
 record! {
-    /// Paths that a proxy lets through.
+    /// The paths that a proxy exposes.
     Expose<'a> {
         "Checks" checks: bool,
         "Paths" paths: Raw<'a>,
@@ -127,20 +127,22 @@ record! {
 }
 
 record! {
-    /// A service with its node and the checks that decide about its health.
+    /// A service with its node and the checks that determine its health.
     CheckServiceNode<'a> {
         "Node" node: Option<Node<'a>>,
         "Service" service: Option<NodeService<'a>>,
         "Checks" checks: Option<Vec<HealthCheck<'a>>> => list,
-        // Told to agents of herald, which ask for it.
+        // Whether the node is marked unreachable. Sent only to herald agents that request it.
         "Doubted" doubted: bool [later] => hidden,
     }
 }
 
 impl<'a> NodeService<'a> {
-    /// As the catalog has it. Agents compare it with what they have told: tags and metadata are nil
-    /// where there are none, unless the agent has sent them empty, and no further addresses are an
-    /// empty map. Tags that others may change they take over from here, as a list that is never nil.
+    /// Creates the row for a catalog instance.
+    ///
+    /// Agents compare it with what they sent, so nil and empty matter. Empty tags and metadata are
+    /// nil unless the agent sent them empty, and empty tagged addresses are an empty map. With
+    /// `EnableTagOverride` agents copy the tags from this row, so those are never nil.
     pub fn new(instance: &'a Instance) -> Self {
         Self {
             create_index: instance.create_index.0,
@@ -149,7 +151,7 @@ impl<'a> NodeService<'a> {
         }
     }
 
-    /// The service itself, without its indexes.
+    /// Creates the row for a service, without indexes.
     pub fn plain(service: &'a Service) -> Self {
         let rest = ServiceRest::kept(service.rest.as_ref());
         Self {
@@ -173,7 +175,7 @@ impl<'a> NodeService<'a> {
         }
     }
 
-    /// Whether it says anything of a mesh, which is kept, but has no effect.
+    /// Returns whether any service mesh field is set. Such fields are stored but have no effect.
     pub(crate) fn is_in_mesh(&self) -> bool {
         let ServiceConnect {
             native,
@@ -189,7 +191,7 @@ impl<'a> NodeService<'a> {
 }
 
 impl<'a> ServiceNode<'a> {
-    /// As the catalog has it.
+    /// Creates the row for a catalog instance and its node.
     pub(crate) fn new(
         entry: &'a NodeEntry,
         instance: &'a Instance,
@@ -211,7 +213,7 @@ impl<'a> ServiceNode<'a> {
             service_id: service.id.as_str().into(),
             service_kind: rest.kind,
             service_locality: rest.locality,
-            // Empty where there are none, unlike all other metadata: Consul copies these.
+            // Empty rather than nil, unlike all other metadata, because Consul copies this map.
             service_meta: Some(meta_of(&service.meta).unwrap_or_else(|| Map(Vec::new()))),
             service_name: service.name.as_str().into(),
             service_port: service.port.into(),
@@ -226,7 +228,7 @@ impl<'a> ServiceNode<'a> {
 }
 
 impl<'a> CheckServiceNode<'a> {
-    /// As the catalog has it: first the checks of the node, then those of the instance.
+    /// Creates the row for a catalog instance, with the node's checks before its own.
     pub fn new(entry: &'a NodeEntry, instance: &'a Instance, datacenter: &'a Datacenter) -> Self {
         let of_node = entry.node_checks().map(|check| (check, None));
         let own = instance.checks.iter().map(|check| (check, Some(instance)));
@@ -240,7 +242,7 @@ impl<'a> CheckServiceNode<'a> {
         }
     }
 
-    /// Gives the worst status of the checks. An instance without checks passes.
+    /// Returns the worst status of the checks. An instance without checks is passing.
     pub fn status(&self) -> Status {
         let statuses = self.checks.iter().flatten().map(HealthCheck::status);
         statuses.max().unwrap_or(Status::Passing)
@@ -269,7 +271,7 @@ fn addresses(service: &Service) -> Map<'_, ServiceAddress<'_>> {
 }
 
 record! {
-    /// A node with its services by id.
+    /// A node with its services by ID.
     NodeServices<'a> {
         "Node" node: Option<Node<'a>>,
         "Services" services: Option<Map<'a, NodeService<'a>>>,
@@ -285,14 +287,14 @@ record! {
 }
 
 record! {
-    /// A service of which only the name is told.
+    /// A service of which only the name is returned.
     Named<'a> {
         "Name" name: Text<'a>,
     }
 }
 
 record! {
-    /// A service as its own agent shows it.
+    /// A service as its own agent reports it.
     AgentService<'a> {
         "Kind" kind: Text<'a> => omit_zero,
         "ID" id: Text<'a>,
@@ -313,7 +315,7 @@ record! {
 }
 
 impl<'a> AgentService<'a> {
-    /// Shows `service`, without its hash.
+    /// Creates the row for `service`, without a content hash.
     pub fn new(service: &'a Service) -> Self {
         let row = NodeService::plain(service);
         Self {

@@ -1,9 +1,9 @@
-//! How far a server's log is, heartbeats, and snapshots.
+//! Records for Raft statistics, snapshots and heartbeats.
 
 use super::{QueryMeta, Text, record};
 
 record! {
-    /// How far a server's log is.
+    /// The progress of a server's Raft log.
     #[expect(clippy::struct_field_names, reason = "fields are named as on the wire")]
     RaftStats {
         "LastContact" last_contact: String,
@@ -13,7 +13,7 @@ record! {
 }
 
 record! {
-    /// Asks for a snapshot, or gives one.
+    /// A request to save or restore a snapshot.
     SnapshotRequest<'a> {
         "AllowStale" allow_stale: bool,
         "Datacenter" datacenter: Text<'a>,
@@ -23,7 +23,7 @@ record! {
 }
 
 record! {
-    /// What comes of it; a snapshot follows if it was asked for and there is no error.
+    /// The response to a snapshot request. After a successful save, the snapshot follows.
     SnapshotReply<'a> {
         "Error" error: Text<'a>,
         flatten { meta: QueryMeta<'a> }
@@ -31,12 +31,13 @@ record! {
 }
 
 record! {
-    /// A heartbeat of one of herald's own agents; `Wait` is in nanoseconds.
+    /// A heartbeat from a herald agent. `Wait` is in nanoseconds.
     HeartbeatRequest {
         "Index" index: u64,
         "Wait" wait: u64,
     }
 }
 
-/// The method that takes a [`HeartbeatRequest`] and gives a [`QueryMeta`]. Consul does not have it.
+/// The method that takes a [`HeartbeatRequest`] and returns a [`QueryMeta`]. Consul does not have
+/// it.
 pub(crate) const HEARTBEAT: &str = "Status.Heartbeat";

@@ -1,4 +1,5 @@
-//! Records from any octets: what is read is written in one form only, and what is wrong is named.
+//! Tests of decoding records from arbitrary bytes: re-encoding is canonical, and errors name the
+//! field.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -20,7 +21,7 @@ fn written(value: &impl Encode) -> Vec<u8> {
     out
 }
 
-/// A map of one field.
+/// Encodes a map with one field.
 fn field(name: &str, value: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut writer = Writer::old(&mut out);
@@ -30,7 +31,7 @@ fn field(name: &str, value: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A list of `count` nils.
+/// Encodes a list of `count` nils.
 fn nils(count: usize) -> Vec<u8> {
     let mut out = Vec::new();
     let mut writer = Writer::old(&mut out);
@@ -41,8 +42,8 @@ fn nils(count: usize) -> Vec<u8> {
     out
 }
 
-/// Reads a record from octets; where there is one, writes it, and sees to it that reading this gives
-/// the same octets again. Octets are compared, since some numbers are not equal to themselves.
+/// Decodes a record and encodes it again, or returns `None` if it is invalid. Callers compare the
+/// bytes, because NaN is not equal to itself.
 fn settle<'a, T: Decode<'a> + Encode>(octets: &'a [u8]) -> Option<Vec<u8>> {
     Some(written(&read::<T>(octets).ok()?))
 }
@@ -57,7 +58,7 @@ macro_rules! settle_all {
     };
 }
 
-/// Every record of this module.
+/// Asserts that re-encoding is idempotent for every record of this module.
 fn settle_each(octets: &[u8]) {
     settle_all!(octets:
         CheckServiceNode<'_>, CheckServiceNodesReply<'_>, CoordinateRecord, CoordinateUpdate<'_>,
@@ -73,7 +74,7 @@ fn settle_each(octets: &[u8]) {
     );
 }
 
-/// Names of fields of all kinds.
+/// Field names of all types.
 const NAMES: &[&str] = &[
     "Address",
     "AllowStale",
@@ -162,7 +163,7 @@ fn plain() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// One value with names of fields in its maps.
+/// Generates a value whose maps use real field names.
 fn value() -> impl Strategy<Value = Vec<u8>> {
     plain().prop_recursive(4, 48, 6, |inner| {
         let pair = (0..NAMES.len(), inner.clone());
@@ -295,7 +296,7 @@ fn the_innermost_field_that_is_wrong_is_named() {
     let error = read::<RegisterRequest<'_>>(&octets).unwrap_err();
     assert_eq!(error.field, "Passing");
     assert!(error.to_string().starts_with("codec.decoder: "));
-    // What is no map at all has no field.
+    // If the input is not a map, no field is named.
     assert_eq!(read::<RegisterRequest<'_>>(b"\xa1x").unwrap_err().field, "");
 }
 

@@ -1,4 +1,4 @@
-//! Values that stand in fields: how each kind is read and written.
+//! The value types of record fields, and their msgpack encoding.
 
 use std::borrow::Cow;
 
@@ -7,41 +7,41 @@ use itertools::Itertools as _;
 use herald_base::msgpack::{ReadError, Reader, Writer};
 use herald_store::catalog::fragment::{ENTRY_WEIGHT, FragmentError, WEIGHT_MAX};
 
-/// Entries of a list or map at most: some records are a hundred times as large in memory as their
-/// shortest form on the wire.
+/// Maximum number of entries in a list or map of a request. Some records are a hundred times larger
+/// in memory than their shortest encoding.
 const ENTRIES_MAX: usize = 4_096;
 
-/// Text that may be anything that Go calls a string: octets that are no UTF-8 are replaced.
+/// A Go string. Invalid UTF-8 is replaced when it is decoded.
 pub type Text<'a> = Cow<'a, str>;
 
-/// A map from text. JSON keeps its order, msgpack sorts the keys.
+/// A map with string keys. JSON preserves its order; msgpack sorts the keys.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Map<'a, T>(pub Vec<(Text<'a>, T)>);
 
-/// A request that cannot be read. Nothing was changed.
+/// A message that cannot be decoded. No state changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("codec.decoder: field {field:?}: {reason}")]
 pub struct DecodeError {
-    /// The innermost field that is wrong; empty for the request itself.
+    /// The innermost invalid field, or empty for the message itself.
     pub(crate) field: &'static str,
-    /// What is wrong.
+    /// Why decoding failed.
     #[source]
     pub(crate) reason: Mistake,
 }
 
-/// What is wrong with a field.
+/// Why a field could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Mistake {
-    /// It is not what it should be.
+    /// The value is malformed or has the wrong type.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// It has too many entries.
+    /// The list or map has too many entries.
     #[error("{count} entries, at most {ENTRIES_MAX} are read")]
     Entries {
-        /// How many it has.
+        /// The number of entries.
         count: usize,
     },
-    /// There are too many rows.
+    /// The response has too many rows.
     #[error(transparent)]
     Rows(#[from] FragmentError),
 }
@@ -55,13 +55,13 @@ impl<E: Into<Mistake>> From<E> for DecodeError {
     }
 }
 
-/// Passes the length of a list or map of `T`, unless it is too large.
+/// Checks the length of a list or map of `T` against the limits, and returns it.
 pub fn bounded<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, Mistake> {
     match &mut reader.allowance {
         None if count > ENTRIES_MAX => return Err(Mistake::Entries { count }),
         None => {}
         Some(left) => {
-            // A record weighs as an entry of a fragment does, and a text as one of its tags.
+            // A record weighs as much as a fragment entry, and a string as much as one of its tags.
             let weight = if size_of::<T>() > size_of::<String>() {
                 ENTRY_WEIGHT
             } else {
@@ -75,7 +75,8 @@ pub fn bounded<T>(count: usize, reader: &mut Reader<'_>) -> Result<usize, Mistak
     Ok(count)
 }
 
-/// Reads a server's answer. Its lists may be longer than those of a request, but are bounded together.
+/// Creates a reader for a server's response. Its lists may be longer than a request's, but share
+/// one total limit.
 pub(super) fn answer_reader(answer: &[u8]) -> Reader<'_> {
     let mut reader = Reader::new(answer);
     reader.allowance = Some(WEIGHT_MAX);
@@ -94,12 +95,12 @@ pub fn decode<'a, T: Decode<'a>>(octets: &'a [u8]) -> Result<T, DecodeError> {
     T::read(&mut Reader::new(octets))
 }
 
-/// Decodes a server's whole answer.
+/// Decodes a server's whole response.
 pub fn decode_answer<'a, T: Decode<'a>>(answer: &'a [u8]) -> Result<T, DecodeError> {
     T::read(&mut answer_reader(answer))
 }
 
-/// Finds a field in a server's answer. A missing field reads as nil.
+/// Returns a reader positioned at a field of a server's response. A missing field reads as nil.
 pub fn answer_field<'a>(answer: &'a [u8], field: &str) -> Result<Reader<'a>, DecodeError> {
     let mut reader = answer_reader(answer);
     for _ in 0..reader.map()? {
@@ -112,7 +113,7 @@ pub fn answer_field<'a>(answer: &'a [u8], field: &str) -> Result<Reader<'a>, Dec
 }
 
 impl DecodeError {
-    /// Names the field, unless an inner one is named already.
+    /// Attributes the error to `field`, unless it already names an inner one.
     pub fn at(mut self, field: &'static str) -> Self {
         if self.field.is_empty() {
             self.field = field;
@@ -121,34 +122,36 @@ impl DecodeError {
     }
 }
 
-/// What can be read from a field; nil is the zero of its type.
+/// A type that can be decoded from msgpack. Nil decodes as the zero value.
 pub trait Decode<'a>: Sized {
+    /// Decodes one value.
+    ///
     /// # Errors
-    /// The value is of another kind, or out of range.
+    /// Fails if the value has the wrong type or is out of range.
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError>;
 }
 
-/// What can be written to a field.
+/// A type that can be encoded as msgpack.
 pub trait Encode {
     /// Appends one value.
     fn write(&self, writer: &mut Writer<'_>);
 }
 
-/// A structure whose fields stand in a map.
+/// A record whose fields are encoded as map entries.
 pub trait Fields<'a>: Default {
-    /// Reads the value of `key` if it is one of its own; whether it was.
+    /// Decodes the value of `key` if the record has such a field, and returns whether it does.
     ///
     /// # Errors
     /// [`DecodeError`].
     fn take(&mut self, key: &[u8], reader: &mut Reader<'a>) -> Result<bool, DecodeError>;
-    /// Adds its fields.
+    /// Appends the record's keys and values to `fields`.
     fn give<'s>(&'s self, fields: &mut Vec<(&'static str, &'s dyn Encode)>);
 }
 
 impl<'a> Decode<'a> for Text<'a> {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         let octets = reader.octets()?;
-        // The strict function is the faster one.
+        // Try strict validation first, because it is faster than the lossy conversion.
         Ok(str::from_utf8(octets).map_or_else(|_| String::from_utf8_lossy(octets), Self::from))
     }
 }
@@ -159,7 +162,7 @@ impl Encode for Text<'_> {
     }
 }
 
-/// The result of a method that has none: an empty map.
+/// The reply of a method without a result: an empty map.
 impl Decode<'_> for () {
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(reader.skip()?)
@@ -184,7 +187,7 @@ impl Encode for String {
     }
 }
 
-/// Octets that are no text, or whose text does not matter.
+/// Raw bytes, which need not be UTF-8.
 impl<'a> Decode<'a> for &'a [u8] {
     fn read(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
         Ok(reader.octets()?)
@@ -197,7 +200,7 @@ impl Encode for &[u8] {
     }
 }
 
-/// The value of a key: nil if it is empty, and in JSON base64.
+/// A KV value. It is encoded as nil if empty, and as base64 in JSON.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Blob<'a>(pub Cow<'a, [u8]>);
 
@@ -213,12 +216,12 @@ impl Encode for Blob<'_> {
     }
 }
 
-/// One value that is encoded already: a reply that a caller decodes into rows which borrow from it.
+/// An already encoded value: a reply that the caller decodes into rows that borrow from it.
 #[derive(Debug)]
 pub struct Encoded(pub Vec<u8>);
 
 impl Encoded {
-    /// Decodes it within the bounds of a server's answer.
+    /// Decodes the value with the limits of a server's response.
     pub fn decode<'a, T: Decode<'a>>(&'a self) -> Result<T, DecodeError> {
         decode_answer(&self.0)
     }
@@ -341,7 +344,7 @@ impl<'a, T: Decode<'a>> Decode<'a> for Map<'a, T> {
             .map(|_| Ok((Text::read(reader)?, T::read(reader)?)));
         let mut pairs = pairs.collect::<Result<Vec<_>, DecodeError>>()?;
         if reader.allowance.is_some() {
-            // Go writes maps in random order, but equal answers of a server must give equal JSON.
+            // Go writes maps in random order, but equal responses must produce equal JSON.
             pairs.sort_by(|(one, _), (other, _)| one.cmp(other));
         }
         Ok(Self(pairs))
@@ -355,7 +358,7 @@ impl<T: Encode> Encode for Map<'_, T> {
             writer.text(key);
             value.write(writer);
         };
-        // The maps of the catalog are sorted already.
+        // The catalog's maps are already sorted.
         if self.0.is_sorted_by_key(|(key, _)| key) {
             self.0.iter().for_each(write);
         } else {
@@ -364,8 +367,8 @@ impl<T: Encode> Encode for Map<'_, T> {
     }
 }
 
-/// A structure that is carried as it came, or nothing where all of its fields have their zero: agents
-/// write those too.
+/// An opaque struct that is passed through unchanged. It is dropped if all of its fields are zero,
+/// because agents send such structs too.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Part<'a>(pub Raw<'a>);
 
@@ -383,9 +386,9 @@ impl Encode for Part<'_> {
     }
 }
 
-/// Whether a value is the zero of some type in Go: of a structure, if all of its fields are.
+/// Returns whether the next value is a Go zero value. A struct is zero if all of its fields are.
 pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError> {
-    // An empty map or list is no structure, and not nil either.
+    // An empty map or list is neither a struct nor nil, so it is not zero.
     Ok(match reader.rest().first() {
         None => true,
         Some(0x00 | 0xa0 | 0xc0 | 0xc2) => {
@@ -407,12 +410,12 @@ pub(super) fn is_zero_value(reader: &mut Reader<'_>) -> Result<bool, DecodeError
     })
 }
 
-/// A value that is carried as it came; nothing is nil.
+/// An opaque value that is passed through unchanged. Nil is stored as no bytes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Raw<'a>(pub Cow<'a, [u8]>);
 
 impl Raw<'_> {
-    /// Whether it is nil, an empty list or an empty map.
+    /// Returns whether the value is nil, an empty list or an empty map.
     pub(crate) fn is_empty(&self) -> bool {
         matches!(*self.0, [] | [0x80 | 0x90])
     }

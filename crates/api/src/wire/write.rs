@@ -1,4 +1,4 @@
-//! Registrations and removals, as a client agent sends them.
+//! Builds the registration and deregistration requests that a client agent sends.
 
 use herald_store::catalog::{Deregistration, Registration};
 use herald_types::Check;
@@ -7,8 +7,8 @@ use super::node::{addresses_of, filled, id_of, meta_of};
 use super::{DeregisterRequest, HealthCheck, NodeService, RegisterRequest};
 
 impl<'a> RegisterRequest<'a> {
-    /// All but the datacenter and the token. One check stands in a field of its own, as agents of
-    /// Consul write it.
+    /// Creates the request, without datacenter and token. A single check goes in the `Check` field,
+    /// as Consul agents send it.
     pub fn new(registration: &'a Registration) -> Self {
         let node = &registration.node;
         let service = registration.service.as_ref();
@@ -34,7 +34,7 @@ impl<'a> RegisterRequest<'a> {
 }
 
 impl<'a> DeregisterRequest<'a> {
-    /// All but the datacenter and the token.
+    /// Creates the request, without datacenter and token.
     pub fn new(what: &'a Deregistration) -> Self {
         let (node, service_id, check_id) = match what {
             Deregistration::Node(node) => (node, "", ""),

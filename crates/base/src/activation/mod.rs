@@ -1,9 +1,10 @@
-//! Sockets that another program opened for this agent and hands over at its start, as systemd does:
+//! Socket activation: sockets inherited at startup from a service manager such as systemd, through
 //! `LISTEN_FDS`, `LISTEN_PID` and `LISTEN_FDNAMES` of `sd_listen_fds(3)`.
 //!
-//! That program keeps them open, so queries that arrive while no agent runs wait for the next one. The
-//! sockets come from a socket unit, or from the agent before, which gave systemd a copy of each (`notify`).
-//! A part that listens on an address asks here before it binds, and stores here what it has bound.
+//! The manager keeps them open, so queries that arrive while no agent runs wait for the next one.
+//! The sockets come from a socket unit, or from the previous agent, which stored a copy of each in
+//! systemd (`notify`). A component looks here for an inherited socket before it binds, and stores
+//! here what it has bound.
 
 pub mod notify;
 
@@ -15,21 +16,21 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use listenfd::ListenFd;
 
-/// Start of the name under which an agent stores its sockets.
+/// Prefix of the name under which an agent stores its sockets.
 const STORED: &str = "herald-stored-";
 
-/// Sockets that no listener has taken yet. Clones share them.
+/// Inherited sockets that no listener has taken yet. Clones share them.
 #[derive(Clone, Default)]
 pub struct Sockets {
     inherited: Arc<Mutex<Vec<InheritedSocket>>>,
-    /// The name under which new sockets are stored; `None` if they are not.
+    /// The name under which new sockets are stored, or `None` if they are not stored.
     store_name: Option<String>,
 }
 
-/// A socket that was handed over.
+/// A socket inherited from the service manager.
 #[derive(Debug)]
 struct InheritedSocket {
-    /// `FileDescriptorName=` of the unit, for people.
+    /// The unit's `FileDescriptorName=`, for display.
     name: String,
     socket: Socket,
 }
@@ -38,14 +39,13 @@ struct InheritedSocket {
 enum Socket {
     Datagrams(SocketAddr, UdpSocket),
     Listener(SocketAddr, TcpListener),
-    /// Nothing that an agent listens on.
+    /// A descriptor that an agent cannot listen on.
     Other,
 }
 
 impl Sockets {
-    /// Takes the sockets that are meant for this process, and removes `LISTEN_FDS` and `LISTEN_PID`,
-    /// so that no program it starts takes them for its own. To be called before the first thread is
-    /// started.
+    /// Takes the sockets passed to this process, and unsets `LISTEN_FDS` and `LISTEN_PID` so that
+    /// child processes do not claim them. Must be called before the first thread starts.
     pub fn from_environment() -> Self {
         let mut found = ListenFd::from_env();
         let names = std::env::var("LISTEN_FDNAMES").unwrap_or_default();
@@ -61,10 +61,11 @@ impl Sockets {
         }
     }
 
-    /// Closes every socket that is not at one of these addresses. `workers` threads read each UDP address.
+    /// Closes every socket that is not bound to one of these addresses. `workers` threads read each
+    /// UDP address.
     pub fn keep(&mut self, datagrams: &[SocketAddr], listeners: &[SocketAddr], workers: usize) {
-        // Stored sockets fit only the layout that they were bound for, so their name tells it. A free port
-        // differs at each start.
+        // Stored sockets fit only the layout they were bound for, so their name encodes it. An
+        // ephemeral port differs at each start.
         let layout = crc32c::crc32c(format!("{datagrams:?} {listeners:?} {workers}").as_bytes());
         let has_fixed_ports = listeners.iter().all(|address| address.port() != 0);
         self.store_name = has_fixed_ports.then(|| format!("{STORED}{layout:08x}"));
@@ -86,14 +87,14 @@ impl Sockets {
         });
     }
 
-    /// Has systemd keep a copy of `socket` for the next agent.
+    /// Stores a copy of `socket` in systemd for the next agent.
     pub fn store(&self, socket: &impl AsFd) {
         if let Some(name) = &self.store_name {
             notify::store(name, socket.as_fd());
         }
     }
 
-    /// Takes the UDP sockets at `address` that were handed over.
+    /// Takes the inherited UDP sockets bound to `address`.
     pub fn datagrams(&self, address: SocketAddr) -> Vec<UdpSocket> {
         let is_it = |handed: &InheritedSocket| matches!(handed.socket, Socket::Datagrams(at, _) if at == address);
         let next = || match self.remove(is_it)? {
@@ -103,7 +104,7 @@ impl Sockets {
         std::iter::from_fn(next).collect()
     }
 
-    /// The TCP listener at `address`, if one was handed over.
+    /// Takes the inherited TCP listener bound to `address`, if any.
     pub fn listener(&self, address: SocketAddr) -> Option<TcpListener> {
         let is_it = |handed: &InheritedSocket| matches!(handed.socket, Socket::Listener(at, _) if at == address);
         match self.remove(is_it)? {
@@ -112,7 +113,7 @@ impl Sockets {
         }
     }
 
-    /// Closes the sockets that an agent with another layout has stored, here and in systemd.
+    /// Closes the sockets stored by an agent with a different layout, both here and in systemd.
     fn release_outdated(&self) {
         let is_outdated = |handed: &mut InheritedSocket| {
             handed.name.starts_with(STORED) && Some(&handed.name) != self.store_name.as_ref()
@@ -142,7 +143,7 @@ impl Sockets {
     }
 }
 
-/// The descriptor at `index`. What is no socket of an address is closed.
+/// Takes the descriptor at `index`. Closes it unless it is a bound UDP or TCP socket.
 fn take(found: &mut ListenFd, index: usize) -> Socket {
     if let Ok(Some(socket)) = found.take_udp_socket(index)
         && let Ok(address) = socket.local_addr()
@@ -155,7 +156,7 @@ fn take(found: &mut ListenFd, index: usize) -> Socket {
         return Socket::Listener(address, listener);
     }
     if let Ok(Some(descriptor)) = found.take_raw_fd(index) {
-        // One that is not open is closed already.
+        // This fails only if the descriptor is already closed.
         let _ = nix::unistd::close(descriptor);
     }
     Socket::Other

@@ -9,7 +9,7 @@ use sd_notify::{notify, notify_with_fds};
 
 use crate::log::optional;
 
-/// Longest wait for the manager to work through the messages.
+/// Maximum wait for the manager to process earlier messages.
 const BARRIER_MILLISECONDS: u16 = 2_000;
 
 /// Reports that the sockets are open and the data directory is read.
@@ -17,14 +17,15 @@ pub fn ready() {
     optional("reporting readiness to systemd", notify(&[Ready]));
 }
 
-/// Gives the manager a copy of `socket`, which it hands to the next agent.
+/// Sends the manager a copy of `socket`, which it passes to the next agent.
 pub(super) fn store(name: &str, socket: BorrowedFd<'_>) {
     // Without `FDPOLL=0`, systemd drops a socket at its first error.
     let stored = notify_with_fds(&[FdStore, FdName(name), Custom("FDPOLL=0")], &[socket]);
     optional("storing sockets in systemd", stored);
 }
 
-/// Has the manager close its copies of the sockets `name`, and waits for that: their ports are needed.
+/// Tells the manager to close its copies of the sockets called `name`, and waits until their ports
+/// are free.
 pub(super) fn release(name: &str) {
     let released = notify(&[FdStoreRemove, FdName(name)]).and_then(|()| barrier());
     optional("releasing sockets in systemd", released);

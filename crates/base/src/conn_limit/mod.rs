@@ -1,5 +1,5 @@
-//! Bounds the connections of a listener in all, and for each client address, so
-//! that one client cannot take the places of all others.
+//! Limits a listener's connections, in total and per client address, so that one client cannot
+//! exhaust them.
 
 pub mod shares;
 
@@ -8,17 +8,18 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Open connections by client address.
+/// Counts and limits open connections by client address.
 #[derive(Debug)]
 pub struct Clients {
     census: Mutex<Census>,
     all_max: usize,
     of_client_max: Arc<AtomicUsize>,
-    /// The limit of a loopback address, where that is higher.
+    /// The limit for a loopback address, if that is higher.
     of_loopback_max: AtomicUsize,
 }
 
-/// Most connections of one address. All programs of a machine share its loopback address.
+/// Maximum connections per address. Loopback has its own limit, since all local programs share that
+/// address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientLimit {
     /// The limit of an address that is not loopback.
@@ -28,7 +29,7 @@ pub struct ClientLimit {
 }
 
 impl ClientLimit {
-    /// Gives all addresses the same limit.
+    /// Returns the same limit for all addresses.
     pub fn uniform(count: usize) -> Self {
         let (remote, loopback) = (count, count);
         Self { remote, loopback }
@@ -41,16 +42,16 @@ struct Census {
     by_ip: HashMap<IpAddr, usize>,
 }
 
-/// Which bound a connection meets; it is not counted.
+/// The limit that rejected a connection. The connection is not counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Full {
-    /// There are as many connections as there may be.
+    /// The total limit.
     All,
-    /// There are as many of this address.
+    /// The limit for this address.
     Client,
 }
 
-/// The place that one connection takes; it is free again when this is dropped.
+/// A permit for one connection, released on drop.
 #[derive(Debug)]
 pub struct Place {
     clients: Arc<Clients>,
@@ -58,7 +59,7 @@ pub struct Place {
 }
 
 impl Clients {
-    /// None yet, at most `all_max`, and of one address as many as `of_client_max` says at the time.
+    /// Creates a limiter with a total limit and a per-address limit that may change at run time.
     pub fn new(all_max: usize, of_client_max: Arc<AtomicUsize>) -> Arc<Self> {
         Arc::new(Self {
             census: Mutex::default(),
@@ -68,14 +69,15 @@ impl Clients {
         })
     }
 
-    /// Sets the limit of each address from now on. Open connections stay.
+    /// Sets the per-address limit for new connections. Open connections are unaffected.
     pub fn set_limit(&self, limit: ClientLimit) {
         self.of_client_max.store(limit.remote, Ordering::Relaxed);
         self.of_loopback_max
             .store(limit.loopback, Ordering::Relaxed);
     }
 
-    /// Counts a connection in. An IPv4 address mapped into IPv6 is the IPv4 address.
+    /// Acquires a permit for a connection from `ip`. An IPv4-mapped IPv6 address counts as the IPv4
+    /// address.
     ///
     /// # Errors
     /// [`Full`].
@@ -98,7 +100,7 @@ impl Clients {
         Ok(Place { clients, ip })
     }
 
-    /// A panic elsewhere does not make the counts useless.
+    /// Locks the counts, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, Census> {
         self.census.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,7 +1,7 @@
-//! Bounds what all connections hold together, and what those of one address may hold of it, so that
-//! one address cannot take the room of all others.
+//! Limits a resource shared by all connections, with a quota per address so that one address cannot
+//! exhaust it.
 //!
-//! **Invariant**: a reservation in the share of an address holds as much of the whole.
+//! **Invariant**: a reservation takes the same amount from the address's quota and from the total.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Addresses remembered before those without connections are looked for.
+/// Minimum number of tracked addresses before idle ones are swept.
 const SOURCES_MIN: usize = 64;
 
-/// Room for all connections; clones share it.
+/// The total capacity and the quotas of all addresses. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Shares(Arc<Inner>);
 
@@ -26,18 +26,18 @@ struct Inner {
 #[derive(Debug, Default)]
 struct Sources {
     by_address: HashMap<IpAddr, Weak<Semaphore>>,
-    /// Addresses at which the unused ones are looked for.
+    /// The map size that triggers the next sweep of idle addresses.
     sweep_at: usize,
 }
 
-/// The room of one address, or of all users without a bound of their own.
+/// The quota of one address, or a total without per-address limits.
 #[derive(Clone, Debug)]
 pub struct Share {
     all: Arc<Semaphore>,
     of_source: Option<Arc<Semaphore>>,
 }
 
-/// Room that is taken until this is dropped.
+/// Reserved capacity, released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     all: OwnedSemaphorePermit,
@@ -45,7 +45,7 @@ pub struct Reservation {
 }
 
 impl Shares {
-    /// Room for `all` units, of which one address may have `of_source`.
+    /// Creates a pool of `total` units, of which one address may hold `per_source`.
     pub fn new(all: usize, of_source: usize) -> Self {
         Self(Arc::new(Inner {
             all: Arc::new(Semaphore::new(all.min(Semaphore::MAX_PERMITS))),
@@ -54,7 +54,7 @@ impl Shares {
         }))
     }
 
-    /// The share of an address, which all its connections have together.
+    /// Returns the quota of `address`, shared by all its connections.
     pub fn of(&self, address: IpAddr) -> Share {
         let address = address.to_canonical();
         let mut sources = self
@@ -86,7 +86,7 @@ impl Sources {
 }
 
 impl Share {
-    /// Room for `all` units, without addresses.
+    /// Creates a quota of `total` units with no per-address limit.
     pub fn new(all: usize) -> Self {
         Self {
             all: Arc::new(Semaphore::new(all.min(Semaphore::MAX_PERMITS))),
@@ -94,7 +94,7 @@ impl Share {
         }
     }
 
-    /// Takes `units` if there is room for them now.
+    /// Reserves `units` if they are available now.
     pub fn try_hold(&self, units: usize) -> Option<Reservation> {
         let units = u32::try_from(units).ok()?;
         let take = |room: &Arc<Semaphore>| Arc::clone(room).try_acquire_many_owned(units).ok();
@@ -106,10 +106,10 @@ impl Share {
         Some(Reservation { all, of_source })
     }
 
-    /// Takes one unit, and waits for it. Cancel-safe.
+    /// Reserves one unit, waiting until it is available. Cancel-safe.
     pub async fn hold_one(&self) -> Reservation {
-        // Takes the address's unit first: else an address at its bound would keep room from others
-        // while it waits.
+        // Acquire the address's unit first. Otherwise an address at its limit would hold shared
+        // capacity while it waits.
         let of_source = match &self.of_source {
             Some(room) => Some(take_one(room).await),
             None => None,
@@ -125,12 +125,12 @@ async fn take_one(room: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 }
 
 impl Reservation {
-    /// Units held.
+    /// Returns the number of units reserved.
     pub fn units(&self) -> usize {
         self.all.num_permits()
     }
 
-    /// Adds what `other`, of the same share, holds.
+    /// Merges `other`, which must come from the same quota.
     pub fn merge(&mut self, other: Self) {
         self.all.merge(other.all);
         match (&mut self.of_source, other.of_source) {
@@ -200,7 +200,7 @@ mod tests {
             _ = &mut waiting => panic!("there is no room"),
             () = std::future::ready(()) => {}
         }
-        // Others do not wait for it.
+        // Other addresses are not blocked by the waiter.
         drop(shares.of(address(2)).hold_one().await);
         drop(held);
         assert_eq!(waiting.await.units(), 1);

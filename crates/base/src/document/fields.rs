@@ -1,8 +1,8 @@
 //! Takes values out of a tree, field by field.
 //!
-//! A reader does not stop at a mistake. It notes the mistake and goes on with the default value, so that
-//! an operator learns of all mistakes in a file at once. Keys match in any case, and a known key with
-//! `null` is the same as a missing one.
+//! A reader does not stop at an error. It records the error and continues with the default value,
+//! so that an operator sees all errors in a file at once. Keys are case-insensitive, and a known
+//! key set to `null` counts as missing.
 
 use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
@@ -12,19 +12,19 @@ use std::mem;
 use super::problem::{Complaint, Problem, cut, joined, nearest, shown};
 use super::tree::{Entry, Node, Value};
 
-/// Most items of a list in a body, and most tags or checks of a service. More would hold up the
-/// writer of the catalog.
+/// Maximum items in a list of a request body, and maximum tags or checks per service. More would
+/// stall the catalog writer.
 pub const LIST_LENGTH_MAX: usize = 1_024;
 
-/// Most mistakes that are reported for one document.
+/// Maximum number of errors reported for one document.
 const PROBLEMS_MAX: usize = 100;
 
-/// The kind of a document, which decides what is accepted and how mistakes are worded.
+/// The kind of document, which determines what is accepted and how errors are worded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
-    /// A configuration file. A list of one stands for its item, as converters from HCL write it.
+    /// A configuration file. A one-element list stands for its item, as HCL converters write it.
     File,
-    /// A request body whose unknown fields are refused, as at `/v1/agent`.
+    /// A request body in which unknown fields are rejected, as at `/v1/agent`.
     StrictBody,
     /// A request body whose unknown fields are skipped, as at `/v1/catalog`.
     LenientBody,
@@ -34,15 +34,15 @@ pub enum Dialect {
 
 /// A type that can be the value of a field.
 pub trait FromField: Sized {
-    /// Gives `None` if the value says nothing, or after noting a mistake.
+    /// Returns `None` if the value counts as unset, or after recording an error.
     fn from_field(field: &mut Field<'_>) -> Option<Self>;
 }
 
-/// Reads a document with `reader`. Also gives the path of an unknown field that was skipped, followed by
-/// the nearest known name if there is one.
+/// Reads a document with `reader`. Also returns the path of a skipped unknown field, if any,
+/// followed by the closest known name if there is one.
 ///
 /// # Errors
-/// At least one mistake: those of a file by line, others in the order in which they were found.
+/// One or more problems: sorted by line for a file, otherwise in the order found.
 pub fn read<T>(
     node: Node,
     dialect: Dialect,
@@ -67,10 +67,10 @@ pub fn read<T>(
     Err(problems)
 }
 
-/// The findings about one document.
+/// The problems collected for one document.
 struct Report {
     dialect: Dialect,
-    /// Counts all mistakes, also those beyond [`PROBLEMS_MAX`].
+    /// Number of errors, including those beyond [`PROBLEMS_MAX`].
     count: Cell<usize>,
     problems: RefCell<Vec<Problem>>,
     skipped: Cell<Option<String>>,
@@ -93,7 +93,7 @@ impl Report {
     }
 }
 
-/// One value of a document, with the path that complaints name.
+/// One value of a document, with its path for error messages.
 pub struct Field<'a> {
     pub node: Node,
     report: &'a Report,
@@ -101,14 +101,14 @@ pub struct Field<'a> {
     step: Step<'a>,
 }
 
-/// The last part of a path.
+/// The last segment of a path.
 enum Step<'a> {
     Key(Cow<'a, str>),
     Item(usize),
 }
 
 impl Field<'_> {
-    /// Gives the kind of the document.
+    /// Returns the kind of document.
     pub fn dialect(&self) -> Dialect {
         self.report.dialect
     }
@@ -118,19 +118,19 @@ impl Field<'_> {
         T::from_field(self)
     }
 
-    /// Notes a mistake in this value, and gives `None`.
+    /// Records an error for this value and returns `None`.
     pub fn refuse<T>(&self, message: impl Display) -> Option<T> {
         self.report
             .note(|| Problem::at(self.node.place.clone(), message.to_string()).below(&self.path()));
         None
     }
 
-    /// Notes the error of `result` as a mistake in this value.
+    /// Returns the value of `result`, or records its error for this value.
     pub fn accept<T>(&self, result: Result<T, impl Display>) -> Option<T> {
         result.map_or_else(|error| self.refuse(error), Some)
     }
 
-    /// Refuses a value of the wrong kind. Files and bodies have their own words for the right one.
+    /// Rejects a value of the wrong type. Files and bodies word the expected type differently.
     pub(super) fn expected<T>(&self, in_file: &str, in_body: &str) -> Option<T> {
         self.refuse(match self.dialect() {
             Dialect::File => format!("expected {in_file}, found {}", self.describe()),
@@ -138,13 +138,13 @@ impl Field<'_> {
         })
     }
 
-    /// Reads an object with `reader`, which takes every field that it knows.
+    /// Reads an object with `reader`, which must take every field it knows.
     pub fn object<T>(&mut self, reader: impl FnOnce(&mut Fields<'_>) -> T) -> Option<T> {
         let (before, is_null) = (self.report.count.get(), self.node.value == Value::Null);
         let mut fields = self.open(self.report);
         let value = reader(&mut fields);
         fields.finish();
-        // Half an object would only cause further complaints.
+        // A partly valid object would only cause follow-up errors.
         (!is_null && self.report.count.get() == before).then_some(value)
     }
 
@@ -161,7 +161,7 @@ impl Field<'_> {
         Some(fields.filter_map(|mut item| reader(&mut item)).collect())
     }
 
-    /// Reads a list of objects. In a file one object may stand for the list.
+    /// Reads a list of objects. In a file, a single object may stand for the list.
     pub fn several<T>(
         &mut self,
         mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
@@ -172,7 +172,7 @@ impl Field<'_> {
         }
     }
 
-    /// Reads an object with free keys, in the order given, with `reader` for each value.
+    /// Reads an object with arbitrary keys, in document order, with `reader` for each value.
     pub fn map<T>(
         &mut self,
         mut reader: impl FnMut(&mut Field<'_>) -> Option<T>,
@@ -251,31 +251,31 @@ impl Field<'_> {
 
 /// The fields of one object that have not been taken yet.
 ///
-/// A name of the HTTP API also matches with underscores, except in a lenient body: `TLSSkipVerify` is
-/// `tls_skip_verify`. So one reader serves bodies and files.
+/// Except in a lenient body, an HTTP API name also matches with underscores: `TLSSkipVerify`
+/// matches `tls_skip_verify`. One reader therefore serves both bodies and files.
 pub struct Fields<'a> {
     report: &'a Report,
     path: String,
     left: Vec<Entry>,
-    /// The names that were asked for, to guess what a misspelt key means.
+    /// The names requested so far, used to suggest corrections for misspelt keys.
     known: Vec<&'static str>,
-    /// Names with a second spelling each.
+    /// Pairs of a name and its alias.
     aliases: Vec<(&'static str, &'static str)>,
     sections: Vec<(&'static str, Fields<'a>)>,
 }
 
 impl Fields<'_> {
-    /// Gives the kind of the document.
+    /// Returns the kind of document.
     pub fn dialect(&self) -> Dialect {
         self.report.dialect
     }
 
-    /// Reads a field, or gives the default of its type.
+    /// Reads a field, or returns its type's default.
     pub fn get<T: FromField + Default>(&mut self, name: &'static str) -> T {
         self.with(name, T::from_field)
     }
 
-    /// Reads a field with `reader`, or gives the default of its type.
+    /// Reads a field with `reader`, or returns its type's default.
     pub fn with<T: Default>(
         &mut self,
         name: &'static str,
@@ -305,7 +305,8 @@ impl Fields<'_> {
         self.remove(name)
     }
 
-    /// Takes a field that is never suggested for a misspelt key. Of several in a body the last counts.
+    /// Takes a field without offering it as a spelling suggestion. In a body, the last duplicate
+    /// wins.
     pub fn remove(&mut self, name: &'static str) -> Option<Field<'_>> {
         #[cfg(any(test, feature = "test-support"))]
         super::shape::note(&self.left, name);
@@ -330,14 +331,14 @@ impl Fields<'_> {
         Some(report.field(&self.path, step, node))
     }
 
-    /// Drops fields that are known but have no effect, whatever their values.
+    /// Discards fields that are known but have no effect, whatever their values.
     pub fn skip(&mut self, names: &[&'static str]) {
         for name in names {
             self.remove(name);
         }
     }
 
-    /// Has the key `other` count as `name`.
+    /// Accepts the key `other` as an alias for `name`.
     pub fn alias(&mut self, other: &'static str, name: &'static str) {
         #[cfg(any(test, feature = "test-support"))]
         super::shape::note(&self.left, other);
@@ -354,6 +355,7 @@ impl Fields<'_> {
         let open = self.sections.iter().position(|(open, _)| *open == name);
         let at = open.unwrap_or(self.sections.len());
         if open.is_none() {
+            // A missing section is read as an empty object.
             let report = self.report;
             let mut missing = report.field("", Step::Key(name.into()), Node::default());
             missing.node.value = Value::Object(Vec::new());
@@ -395,7 +397,7 @@ impl Fields<'_> {
     }
 }
 
-/// Whether `key` is a spelling of `name`.
+/// Returns whether `key` is an accepted spelling of `name`.
 fn spells(key: &str, name: &str, dialect: Dialect) -> bool {
     if key.len() <= name.len() {
         return key.eq_ignore_ascii_case(name);
@@ -406,7 +408,7 @@ fn spells(key: &str, name: &str, dialect: Dialect) -> bool {
     is_loose && letters.map(lower).eq(name.bytes().map(lower))
 }
 
-/// Spells a name of the HTTP API as files do: `TLSSkipVerify` becomes `tls_skip_verify`.
+/// Converts an HTTP API name to its spelling in files: `TLSSkipVerify` becomes `tls_skip_verify`.
 pub fn snake_case(name: &str) -> String {
     let mut key = String::new();
     for (at, letter) in name.char_indices() {

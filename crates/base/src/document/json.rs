@@ -1,4 +1,4 @@
-//! Parses JSON into a tree, within bounds.
+//! Parses JSON into a tree, with limits on depth and size.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -10,15 +10,15 @@ use serde_json::Number;
 use super::problem::{Problem, shown};
 use super::tree::{DEPTH_MAX, Entry, Node, Place, Value};
 
-/// Most values in one body: a tree takes several times the octets of its text.
+/// Maximum number of values in one body. A tree takes several times the memory of its source text.
 const VALUES_MAX: usize = 200_000;
 
-/// Parses the first value of a request body. Clients of Consul rely on the rest being ignored.
+/// Parses the first value of a request body. Consul clients rely on trailing data being ignored.
 pub fn parse_body(text: &[u8]) -> Result<Node, Problem> {
     parse(text, VALUES_MAX)
 }
 
-/// Parses the first value of `text`, without places. It may hold `values_max` values.
+/// Parses the first value of `text`, without source locations. Fails beyond `max_values` values.
 pub fn parse(text: &[u8], values_max: usize) -> Result<Node, Problem> {
     let parser = Parser {
         values_max,
@@ -32,7 +32,7 @@ pub fn parse(text: &[u8], values_max: usize) -> Result<Node, Problem> {
     })
 }
 
-/// Parses a whole file, and gives each value its line.
+/// Parses a whole file and records the line of each value.
 pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
     let parser = Parser {
         source: Some(source.into()),
@@ -59,7 +59,7 @@ pub fn parse_file(source: &str, text: &str) -> Result<Node, Problem> {
     })
 }
 
-/// Hands over one octet at a time, so that the line of the last one is where the parser is.
+/// Yields one byte per read, so that the line of the last byte is the parser's current line.
 struct OctetReader<I>(I);
 
 impl<I: Iterator<Item = u8>> io::Read for OctetReader<I> {
@@ -72,7 +72,7 @@ impl<I: Iterator<Item = u8>> io::Read for OctetReader<I> {
 struct Parser {
     source: Option<Arc<str>>,
     line: Cell<usize>,
-    /// The keys that lead to the current value; they stay behind after a mistake.
+    /// The key path to the current value. It is left in place after an error, for the message.
     keys: RefCell<Vec<String>>,
     depth: Cell<usize>,
     values: Cell<usize>,
@@ -92,7 +92,7 @@ impl Parser {
         Node { place, value }
     }
 
-    /// Makes the node of a list or object, whose place is that of its opening bracket.
+    /// Builds a list or object node, located at its opening bracket.
     fn nested<E: Error>(&self, members: impl FnOnce() -> Result<Value, E>) -> Result<Node, E> {
         let (place, depth) = (self.place(), self.depth.get());
         if depth == DEPTH_MAX {

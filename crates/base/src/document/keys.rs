@@ -1,7 +1,7 @@
-//! Declares a configuration key once: on the field that it sets, in the part that it steers.
+//! The `keys!` macro, which declares each configuration key once, on the field it sets.
 //!
-//! The declaration gives meaning, default and range, whether a reload changes the field, and the name
-//! under which `/v1/agent/self` shows it. `config` puts the parts together.
+//! A declaration gives the key's meaning, default and range, whether it is reloadable, and its name
+//! in `/v1/agent/self`. `config` assembles the components' settings.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ use super::fields::{Field, Fields, FromField};
 use super::tree::{Entry, Value};
 use herald_types::duration;
 
-/// Defines a struct of settings with its defaults and its [`Keys`].
+/// Defines a settings struct with its defaults and its [`Keys`] implementation.
 ///
 /// ```text
 /// keys! {
@@ -30,11 +30,12 @@ use herald_types::duration;
 /// }
 /// ```
 ///
-/// A field without `=` starts as the default of its type, and `=>` gives its [`Key`]. The struct gets
-/// `Default`; or a constructor if `fn new(…);` follows it, whose arguments the defaults may use.
+/// A field without `=` starts at its type's default, and `=>` gives its [`Key`]. The struct
+/// implements `Default`, unless `fn new(…);` follows it: that declares a constructor whose
+/// arguments the defaults may use.
 ///
-/// The doc comment of a key is its text in `docs/configuration.md`. It ends with `Default: ….` where the
-/// field's first value is not what an operator would write.
+/// A key's doc comment is its entry in the configuration reference. End it with `Default: ….` if
+/// the field's initial value is not what an operator would write.
 #[macro_export]
 macro_rules! keys {
     (
@@ -66,7 +67,7 @@ macro_rules! keys {
     };
     (@new $name:ident $fields:tt $visible:vis fn new $arguments:tt;) => {
         impl $name {
-            /// Gives the defaults.
+            /// Creates the settings with their defaults.
             $visible fn new $arguments -> Self { Self $fields }
         }
     };
@@ -127,37 +128,37 @@ pub trait Keys: Sized + 'static {
     /// Takes the keys out of a configuration, and validates their values.
     fn read(source: &mut Source<'_, '_>) -> Setter<Self>;
 
-    /// Takes over from `new` the fields that a running agent can change.
+    /// Copies the reloadable fields from `new`.
     fn reload(&mut self, new: &Self);
 
-    /// Adds the fields that `/v1/agent/self` shows. Secrets are never among them.
+    /// Adds the fields that `/v1/agent/self` shows. Secrets are never included.
     fn show(&self, shown: &mut Json);
 
-    /// Describes the keys for the reference, with the present values as their defaults.
+    /// Describes the keys for the configuration reference, with the current values as defaults.
     #[cfg(any(test, feature = "test-support"))]
     fn describe(&self) -> Vec<Description>;
 }
 
-/// The declaration of a key, as the reference needs it.
+/// A key's entry in the configuration reference.
 #[cfg(any(test, feature = "test-support"))]
 #[derive(Clone)]
 pub struct Description {
     pub names: &'static str,
     pub doc: String,
-    /// The field's value as `Debug` writes it.
+    /// The field's value, formatted with `Debug`.
     pub value: String,
     pub reloads: bool,
 }
 
-/// Sets the values that were read. It runs later, since defaults may depend on other keys.
+/// Applies the values that were read. It is deferred because defaults may depend on other keys.
 pub type Setter<T> = Box<dyn FnOnce(&mut T)>;
 
-/// A configuration while the parts take their keys.
+/// A configuration from which the components are taking their keys.
 pub struct Source<'a, 'r> {
     pub fields: &'a mut Fields<'r>,
-    /// Whether the WAN pool is being read: of two names, `lan|wan`, the second one counts then.
+    /// Whether the WAN pool is being read, which selects the second name of a `lan|wan` pair.
     pub is_wan: bool,
-    /// The names of all keys that a reload changes.
+    /// The names of all reloadable keys.
     pub reloaded: Vec<&'static str>,
 }
 
@@ -174,7 +175,7 @@ impl Source<'_, '_> {
 type Reader<T> = Box<dyn FnOnce(&mut Source<'_, '_>) -> Setter<T>>;
 type Presenter<T> = Box<dyn FnOnce(&T, &mut Json)>;
 
-/// The declaration of a key. At first it needs a restart, and is not shown.
+/// The declaration of a key. By default a change requires a restart, and the value is not shown.
 pub struct Key<T> {
     names: &'static str,
     reloads: bool,
@@ -186,7 +187,7 @@ pub struct Key<T> {
 }
 
 impl<T: 'static> Key<T> {
-    /// Declares a field that `reader` makes of the keys `names`, which have `|` between them.
+    /// Declares a field that `reader` builds from the keys in `names`, separated by `|`.
     pub fn new(
         names: &'static str,
         reader: impl FnOnce(&mut Source<'_, '_>) -> Option<T> + 'static,
@@ -198,7 +199,7 @@ impl<T: 'static> Key<T> {
         }
     }
 
-    /// Lets a running agent take over a new value.
+    /// Makes the key reloadable.
     pub fn reloads(mut self) -> Self
     where
         T: Clone,
@@ -215,7 +216,7 @@ impl<T: 'static> Key<T> {
         self.shown_as(name, |value| json!(value))
     }
 
-    /// Shows under `name` what `present` makes of the value.
+    /// Shows the value under `name`, converted by `present`.
     pub fn shown_as(mut self, name: &'static str, present: fn(&T) -> Json) -> Self {
         self.show = Box::new(move |value, shown| {
             *name.split('.').fold(shown, |object, key| &mut object[key]) = present(value);
@@ -230,7 +231,7 @@ impl<T: 'static> Key<T> {
         (self.reader)(source)
     }
 
-    /// Describes this key, or the keys of this part.
+    /// Describes this key, or the keys of a nested settings struct.
     #[cfg(any(test, feature = "test-support"))]
     pub fn describe(self, doc: &[&str], value: &T) -> Vec<Description>
     where
@@ -252,7 +253,7 @@ fn setter<T: 'static>(given: Option<T>) -> Setter<T> {
     Box::new(|field| given.into_iter().for_each(|value| *field = value))
 }
 
-/// Declares a field that follows from other keys, so that it can be shown or reloaded.
+/// Declares a field that is derived from other keys, so that it can be shown or reloaded.
 pub fn derived<T: 'static>() -> Key<T> {
     Key {
         names: "",
@@ -277,17 +278,17 @@ pub fn part<T: Keys>() -> Key<T> {
     }
 }
 
-/// Declares a key whose type says which values it takes.
+/// Declares a key that is parsed by its type's `FromField` implementation.
 pub fn key<T: FromField + 'static>(name: &'static str) -> Key<T> {
     key_with(name, T::from_field)
 }
 
-/// Declares a key with a reader of its own. Where that gives `None`, the default stays.
+/// Declares a key with a custom reader. If the reader returns `None`, the default applies.
 pub fn key_with<T: 'static>(name: &'static str, reader: fn(&mut Field<'_>) -> Option<T>) -> Key<T> {
     Key::new(name, move |source| reader(&mut source.take(name)?))
 }
 
-/// Declares a key that takes a whole number within `range`.
+/// Declares a key that takes an integer within `range`.
 pub fn integer<T: TryFrom<i64> + DeserializeOwned + 'static>(
     name: &'static str,
     range: RangeInclusive<i64>,
@@ -310,7 +311,7 @@ pub fn span(name: &'static str, range: RangeInclusive<Duration>) -> Key<Duration
     })
 }
 
-/// Declares a limit on the connections of one client. As in Consul, 0 leaves only the limit of `all`.
+/// Declares a per-client connection limit. As in Consul, 0 leaves only the overall limit `all`.
 pub fn connections(name: &'static str, all: usize) -> Key<usize> {
     Key::new(name, move |source| {
         let count = source.take(name)?.integer(0..=1_000_000)?;
@@ -318,12 +319,12 @@ pub fn connections(name: &'static str, all: usize) -> Key<usize> {
     })
 }
 
-/// Presents a value as its text.
+/// Presents a value as a string.
 pub fn text(value: &impl Display) -> Json {
     value.to_string().into()
 }
 
-/// Presents a duration as Go writes it.
+/// Presents a duration in Go's format.
 pub fn time(value: &Duration) -> Json {
     duration::format(*value).into()
 }
@@ -333,7 +334,7 @@ pub fn url(address: &SocketAddr) -> Json {
     format!("tcp://{address}").into()
 }
 
-/// The keys of a part that is off are validated all the same.
+/// The keys of a disabled component are still validated.
 impl<T: Keys> Keys for Option<T> {
     fn read(source: &mut Source<'_, '_>) -> Setter<Self> {
         let set = T::read(source);
@@ -359,7 +360,7 @@ impl<T: Keys> Keys for Option<T> {
 }
 
 impl Fields<'_> {
-    /// Refuses Consul's keys for features that herald lacks, unless their values ask for nothing.
+    /// Rejects Consul keys for features that herald lacks, unless their values have no effect.
     pub fn unsupported(&mut self, names: &[&'static str]) {
         for name in names {
             if let Some(field) = self.remove(name)
@@ -371,11 +372,11 @@ impl Fields<'_> {
     }
 }
 
-/// The complaint about a key whose feature herald lacks.
+/// The error message for a key whose feature herald lacks.
 pub const UNSUPPORTED: &str = "is not supported yet";
 
-/// Values that ask for what herald does anyway: versions of protocols, the one
-/// partition and namespace that there is.
+/// Values that request what herald does anyway: protocol versions, and the only partition and
+/// namespace.
 const AS_IT_IS: [(&str, &str); 8] = [
     ("backend", "default"),
     ("namespace", "default"),
@@ -387,7 +388,7 @@ const AS_IT_IS: [(&str, &str); 8] = [
     ("tls_min_version", "tls12"),
 ];
 
-/// Whether the value leaves the feature off, or asks for what herald does anyway.
+/// Returns whether the value leaves the feature off, or requests what herald does anyway.
 pub fn asks_for_nothing(key: &str, value: &Value) -> bool {
     let key = key.to_ascii_lowercase();
     let as_it_is = |value: &str| AS_IT_IS.contains(&(&*key, value));
@@ -408,7 +409,7 @@ pub fn asks_for_nothing(key: &str, value: &Value) -> bool {
     }
 }
 
-/// Whether this member turns the whole feature off, whatever the others say.
+/// Returns whether this entry disables the whole feature, regardless of the other entries.
 fn is_off(entry: &Entry) -> bool {
     match &entry.node.value {
         Value::Boolean(false) => entry.key.eq_ignore_ascii_case("enabled"),

@@ -1,4 +1,4 @@
-//! The rules for the trees of configuration files: repeated keys, lists of one, and merging.
+//! Rules for configuration trees: repeated keys, single-element lists, and merging.
 
 use std::mem;
 
@@ -6,15 +6,16 @@ use serde_json::Number;
 
 use super::{Entry, Node, Place, Problem, Value, json};
 
-/// Objects whose keys the operator chooses, so that their case tells them apart.
+/// Objects with user-defined keys, which are case-sensitive.
 const FREE_KEYS: [&str; 3] = ["node_meta", "service_ttl", "response_headers"];
 
-/// Top-level keys of which every file may have one or several: none hides another.
+/// Top-level keys that may occur in any number of files. Their values accumulate instead of
+/// overriding.
 const LISTED: [&str; 5] = ["check", "checks", "service", "services", "watches"];
 
 impl Entry {
-    /// A member. A list of one object stands for the object, as converters from HCL write it,
-    /// unless the key wants a list.
+    /// Creates an object member. A list of one object is unwrapped, because HCL converters write
+    /// objects that way, unless the key expects a list.
     pub fn new(key: String, place: Place, mut node: Node) -> Self {
         if !is_listed(&key) {
             node.make_object();
@@ -29,14 +30,14 @@ impl Entry {
 }
 
 impl Node {
-    /// Makes an object with this node as its one member.
+    /// Wraps this node in an object with the single member `key`.
     pub fn below(self, key: &str) -> Self {
         let place = self.place.clone();
         let value = Value::Object(vec![Entry::new(key.to_owned(), place.clone(), self)]);
         Self { place, value }
     }
 
-    /// Reads a JSON file, which holds one object.
+    /// Parses a JSON file, which must contain one object.
     pub fn parse(source: &str, text: &str) -> Result<Self, Problem> {
         let mut node = json::parse_file(source, text)?;
         if !matches!(node.value, Value::Object(_)) {
@@ -47,7 +48,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Keeps the last value of each repeated key, and makes numbers whole where they are.
+    /// Keeps only the last value of each repeated key, and converts integral floats to integers.
     fn normalize(&mut self) {
         match &mut self.value {
             Value::Number(number) => *number = whole(number.clone()),
@@ -65,21 +66,21 @@ impl Node {
         }
     }
 
-    /// Lays `later` over this: objects member by member, lists one after the other, anything else
-    /// is replaced.
+    /// Merges `later` into this tree: objects member by member, lists by concatenation, and
+    /// anything else by replacement.
     #[must_use]
     pub fn merge(mut self, later: Self) -> Self {
         self.merge_keyed(later, false);
         self
     }
 
-    /// Complains about `key`, with its place if it was written.
+    /// Creates a problem about `key`, with its source location if the key is present.
     pub fn problem(&self, key: &str, message: &str) -> Problem {
         let place = self.find(key).map(|node| node.place.clone());
         Problem::at(place.unwrap_or_default(), message).below(key)
     }
 
-    /// Makes of an object alone a list of one.
+    /// Wraps a lone object in a single-element list.
     pub fn make_list(&mut self) {
         if let Value::Object(_) = self.value {
             let value = mem::take(&mut self.value);
@@ -88,7 +89,7 @@ impl Node {
         }
     }
 
-    /// Makes of a list of one object the object.
+    /// Unwraps a list that contains exactly one object.
     fn make_object(&mut self) {
         if let Value::List(items) = &mut self.value
             && let [only] = &mut items[..]
@@ -98,8 +99,8 @@ impl Node {
         }
     }
 
-    /// Makes of `object.key` the key `older` at the top, which is another spelling of it: of both
-    /// spellings in several files the last one must win.
+    /// Moves `object.key` to its top-level alias `older`, so that the last file wins whichever
+    /// spelling it uses.
     pub fn respell(&mut self, object: &str, key: &str, older: &str) {
         let Value::Object(entries) = &mut self.value else {
             return;
@@ -121,7 +122,7 @@ impl Node {
         entries.push(member);
     }
 
-    /// Keys whose values no longer count, since the same object has them again.
+    /// Returns a warning for each key whose value is overridden by a duplicate in the same object.
     pub fn repetitions(&self) -> Vec<Problem> {
         match &self.value {
             Value::Object(entries) => entries
@@ -153,13 +154,13 @@ impl Node {
                 }
             }
             (Value::List(items), Value::List(mut others)) => {
-                // The key may want a single value, for which this list stands.
+                // The setting may expect a single value that this list wraps.
                 if let [only] = &mut others[..] {
                     only.place.change(|origin| origin.stood_alone = true);
                 }
                 items.extend(others);
             }
-            // An explicit `null` says nothing.
+            // An explicit `null` overrides nothing.
             (_, Value::Null) => return,
             (own, value) => *own = value,
         }
@@ -186,12 +187,12 @@ fn merge_entry(entries: &mut Vec<Entry>, mut other: Entry, free_keys: bool) {
     entry.place = other.place;
 }
 
-/// Whether repetitions of a key add up to a list.
+/// Returns whether repeated occurrences of `key` accumulate into a list.
 pub fn is_listed(key: &str) -> bool {
     LISTED.iter().any(|listed| listed.eq_ignore_ascii_case(key))
 }
 
-/// The number as a whole one where it is written as `8080.0` or `8e3`.
+/// Converts a number such as `8080.0` or `8e3` to an integer, and returns others unchanged.
 pub fn whole(number: Number) -> Number {
     let text = number.to_string();
     let digits = text.strip_suffix(".0").and_then(|text| text.parse().ok());

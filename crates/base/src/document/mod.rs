@@ -1,12 +1,12 @@
 //! Reads typed values out of configuration files, request bodies and the journal of `local`.
 //!
-//! - `tree` holds a document with the place of each value; `json` parses into it.
-//! - `fields` takes values out of a tree, and notes each mistake as a [`Problem`].
+//! - `tree` holds a document with the source location of each value; `json` parses into it.
+//! - `fields` takes values out of a tree and records each error as a [`Problem`].
 //! - `values` reads the common types.
-//! - `keys` lets each part declare its configuration keys on its own settings.
-//! - `shape` and `page` exist only in tests, where they help to generate the references in `docs/`.
+//! - `keys` lets each component declare configuration keys on its own settings struct.
+//! - `shape` and `page` exist only in tests, where they help generate the reference documentation.
 //!
-//! **Invariant**: [`read`] gives a value only if the document had no mistake.
+//! **Invariant**: [`read`] returns a value only if the document has no errors.
 
 mod fields;
 pub mod json;

@@ -1,14 +1,14 @@
-//! Compares the references in `docs/` with what the code generates, or writes them again.
+//! Checks that the generated reference documentation is up to date, or regenerates it.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use itertools::Itertools as _;
 
-/// The environment variable that makes the tests write the references.
+/// The environment variable that makes the tests regenerate the documentation.
 const WRITE: &str = "HERALD_WRITE_DOCS";
 
-/// Fails unless the file `name` of `docs/` holds `text`.
+/// Asserts that the documentation file `name` contains exactly `text`.
 pub fn assert_file(name: &str, text: &str) {
     if env::var_os(WRITE).is_some() {
         fs::write(path(name), text).unwrap();
@@ -19,9 +19,9 @@ pub fn assert_file(name: &str, text: &str) {
     );
 }
 
-/// Fails unless each generated part of a page is current, and gives the page.
+/// Asserts that each generated section of a page is up to date, and returns the page.
 ///
-/// A part stands between `<!-- generated: NAME -->` and `<!-- end -->`. People write the rest.
+/// A section lies between `<!-- generated: NAME -->` and `<!-- end -->`. The rest is handwritten.
 pub fn assert_parts(name: &str, parts: &[(&str, String)]) -> String {
     let mut page = fs::read_to_string(path(name)).unwrap();
     for (part, text) in parts {
@@ -34,7 +34,7 @@ pub fn assert_parts(name: &str, parts: &[(&str, String)]) -> String {
     page
 }
 
-/// Writes a table in Markdown.
+/// Formats a Markdown table.
 pub fn table<const N: usize>(
     heads: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,

@@ -1,27 +1,27 @@
-//! Mistakes in documents, in the words for files and in those for HTTP clients.
+//! Errors in documents, worded either for configuration files or for HTTP clients.
 
 use std::fmt;
 
 use super::tree::Place;
 
-/// One complaint about one value. It is displayed as for a file: `web.json:3: service.port: …`.
+/// An error in one value. Displays in the form for files: `web.json:3: service.port: …`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     pub(super) place: Place,
-    /// The keys that lead to the value, with dots between them.
+    /// The dot-separated key path to the value.
     pub(super) path: String,
     pub(super) complaint: Complaint,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Complaint {
-    /// The last key of the path is unknown; perhaps this one was meant.
+    /// The last key of the path is unknown. Holds a suggested correction, if any.
     UnknownKey(Option<String>),
     Other(String),
 }
 
 impl Problem {
-    /// Complains about the value or key at `place`.
+    /// Creates a problem for the value or key at a source location.
     pub fn at(place: Place, message: impl Into<String>) -> Self {
         Self {
             place,
@@ -30,19 +30,20 @@ impl Problem {
         }
     }
 
-    /// Complains about the value of `key`, without a place.
+    /// Creates a problem for the value of `key`, without a source location.
     pub fn about(key: &str, message: impl Into<String>) -> Self {
         Self::at(Place::default(), message).below(key)
     }
 
-    /// Puts `key` in front of the path.
+    /// Prepends `key` to the path.
     #[must_use]
     pub fn below(mut self, key: &str) -> Self {
         self.path = joined(key, &self.path);
         self
     }
 
-    /// Orders mistakes by line. Within a line unknown and outer keys come first: they may explain others.
+    /// Orders problems by line. Within a line, unknown and outer keys come first, since they may
+    /// explain the others.
     pub(super) fn rank(&self) -> impl Ord + use<> {
         let is_known = matches!(self.complaint, Complaint::Other(_));
         let position = self.place.0.as_ref().map(|origin| origin.position);
@@ -54,7 +55,7 @@ impl Problem {
         )
     }
 
-    /// Words the complaint as HTTP clients know it from Consul.
+    /// Formats the problem as Consul does for a request body.
     pub fn in_body(&self) -> String {
         match (&self.complaint, &*self.path) {
             (Complaint::UnknownKey(None), path) => format!("json: unknown field \"{path}\""),
@@ -85,14 +86,14 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// Joins two parts of a path, of which either may be empty.
+/// Joins two path segments, either of which may be empty.
 pub(super) fn joined(outer: &str, inner: &str) -> String {
     let has_both = !outer.is_empty() && !inner.is_empty();
     [outer, if has_both { "." } else { "" }, inner].concat()
 }
 
-/// The name that takes the fewest edits to reach from `word`, if they are few enough to be a slip:
-/// at most a third of its letters, and at least one. ASCII case does not count.
+/// Returns the name with the smallest edit distance from `word`, if a typo is plausible: the
+/// distance is at most a third of the word's length, or 1. Ignores ASCII case.
 pub fn nearest<'a>(word: &str, names: &[&'a str]) -> Option<&'a str> {
     let word = word.to_ascii_lowercase();
     let length = word.chars().count();
@@ -112,12 +113,12 @@ pub fn nearest<'a>(word: &str, names: &[&'a str]) -> Option<&'a str> {
         .map(|(_, name)| name)
 }
 
-/// At most 64 characters of `text` in quotes, for error texts.
+/// Quotes at most 64 characters of `text`, for error messages.
 pub fn cut(text: &str) -> String {
     format!("\"{}\"", shown(text))
 }
 
-/// At most 64 characters of `text`, control characters escaped, for error texts.
+/// Returns at most 64 characters of `text` with control characters escaped, for error messages.
 pub fn shown(text: &str) -> String {
     let mut characters = text.chars();
     let mut shown: String = characters

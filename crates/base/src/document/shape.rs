@@ -1,7 +1,8 @@
-//! Finds out which fields and values a reader of documents takes, for the references in `docs/`.
+//! Infers which fields and values a document reader accepts, for the reference documentation.
 //!
-//! A reader complains about a wrong value by naming the right kind, and asks an object for each field
-//! that it knows. So documents with one wrong value reveal its whole shape, by recursion.
+//! A reader names the expected type when it rejects a value, and requests every field it knows from
+//! an object. Probing it with one wrong value at a time therefore reveals the whole shape, by
+//! recursion.
 
 use std::cell::RefCell;
 
@@ -15,30 +16,30 @@ use super::{Entry, Node, Problem};
 const MARK: &str = "?";
 
 thread_local! {
-    /// The names that the marked object was asked for.
+    /// The names requested from the marked object.
     static ASKED: RefCell<Vec<&'static str>> = RefCell::default();
 }
 
-/// The values that a reader takes at one place of a document.
+/// The values that a reader accepts at one position in a document.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Shape {
-    /// The reader takes every value.
+    /// The reader accepts any value.
     Any,
-    /// The reader refuses every value that asks for something.
+    /// The reader rejects every value that would have an effect.
     Unsupported,
-    /// One value, in the words of the reader's complaint: "a whole number from 1 to 10".
+    /// A scalar, described as in the reader's error message: "a whole number from 1 to 10".
     Scalar(String),
     List(Box<Self>),
-    /// An object with free keys.
+    /// An object with arbitrary keys.
     Map(Box<Self>),
     Object(Vec<(&'static str, Self)>),
 }
 
-/// Reads a document that has the given value at one place, and gives the complaints as text.
+/// Reads a document with the given value at one position, and returns the error messages.
 type Trial<'a> = &'a dyn Fn(Json) -> String;
 
 impl Shape {
-    /// Finds the shape of the documents that `read` takes.
+    /// Infers the shape of the documents that `read` accepts.
     pub fn of<T>(read: impl Fn(Node) -> Result<T, Vec<Problem>>) -> Self {
         Self::at(&|document| {
             let node = super::json::parse_body(document.to_string().as_bytes());
@@ -48,7 +49,7 @@ impl Shape {
     }
 
     fn at(trial: Trial<'_>) -> Self {
-        // No field takes both a fraction and a boolean, unless it takes everything.
+        // No field accepts both a float and a boolean, unless it accepts everything.
         let complaints = [json!(0.5), json!(true)].map(trial).join("\n");
         if complaints.contains(UNSUPPORTED) {
             return Self::Unsupported;
@@ -59,7 +60,7 @@ impl Shape {
             Some(kind) if kind.starts_with("a list") => {
                 Self::List(Self::at(&|item| trial(json!([item]))).into())
             }
-            // Only a duration that is too short draws a complaint with the range.
+            // Only a duration that is too short produces an error that names the range.
             Some(kind) if kind.starts_with("a duration such as") => {
                 let complaint = trial(json!("0s"));
                 let range = after(&complaint, "it must be ").map(|range| format!(", {range}"));
@@ -81,14 +82,14 @@ impl Shape {
     }
 }
 
-/// Notes that a reader has asked for `name`, if the object with these `entries` is the marked one.
+/// Records that a reader requested `name`, if `entries` belong to the marked object.
 pub(super) fn note(entries: &[Entry], name: &'static str) {
     if entries.iter().any(|entry| entry.key == MARK) {
         ASKED.with_borrow_mut(|asked| asked.push(name));
     }
 }
 
-/// Gives the words of a complaint between `start` and the value that was found.
+/// Returns the part of an error message between `start` and the offending value.
 fn after<'a>(complaints: &'a str, start: &str) -> Option<&'a str> {
     let line = complaints.split_once(start)?.1.lines().next()?;
     line.split(", found").next()?.split(", got").next()

@@ -1,4 +1,4 @@
-//! Fields of bodies. The tests of `config` have those of files.
+//! Tests of request body fields. Fields of files are tested in `config`.
 
 use std::time::Duration;
 

@@ -1,14 +1,14 @@
-//! A document as a tree. Values of files remember where they were written.
+//! A document as a tree. Values from files record their source location.
 
 use std::fmt;
 use std::sync::Arc;
 
 use serde_json::Number;
 
-/// Deepest nesting of lists and objects that is read.
+/// Maximum nesting depth of lists and objects.
 pub const DEPTH_MAX: usize = 32;
 
-/// The origin of a value. Values of request bodies have none, which is the default.
+/// The source location of a value. The default is none, as for values of request bodies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place(pub(crate) Option<Arc<Origin>>);
 
@@ -16,16 +16,16 @@ pub struct Place(pub(crate) Option<Arc<Origin>>);
 pub struct Origin {
     /// A file, or a source without lines such as `flag -bind`.
     pub(crate) source: Arc<str>,
-    /// The line, from 1.
+    /// The line number, starting at 1.
     pub(crate) line: Option<usize>,
     /// Orders the values of a JSON file that share a line.
     pub(crate) position: usize,
-    /// Whether the value was a list of one, which merging appended to the list of an earlier file.
+    /// Whether the value was a one-element list that merging appended to an earlier file's list.
     pub stood_alone: bool,
 }
 
 impl Place {
-    /// Names a file and its line, or a flag.
+    /// Creates a location from a file and line, or from a flag.
     pub fn new(source: impl Into<Arc<str>>, line: Option<usize>) -> Self {
         Self(Some(Arc::new(Origin {
             source: source.into(),
@@ -34,17 +34,17 @@ impl Place {
         })))
     }
 
-    /// Adds to what is known of the origin.
+    /// Modifies the origin, if there is one.
     pub fn change(&mut self, change: impl FnOnce(&mut Origin)) {
         self.0.as_mut().map(Arc::make_mut).map(change);
     }
 
-    /// Gives the file or flag.
+    /// Returns the file or flag.
     pub fn source(&self) -> Option<&str> {
         Some(&self.0.as_ref()?.source)
     }
 
-    /// Gives the line in the file.
+    /// Returns the line in the file.
     pub fn line(&self) -> Option<usize> {
         self.0.as_ref()?.line
     }
@@ -58,14 +58,14 @@ impl fmt::Display for Place {
     }
 }
 
-/// A value and its place.
+/// A value and its source location.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Node {
     pub place: Place,
     pub value: Value,
 }
 
-/// A value of JSON or HCL. An object keeps all its keys, in the order given.
+/// A JSON or HCL value. An object retains all its keys, in document order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Value {
     #[default]
@@ -83,12 +83,12 @@ pub struct Entry {
     pub key: String,
     pub place: Place,
     pub node: Node,
-    /// The earlier place of the same key in a file, whose value no longer counts.
+    /// The location of an earlier occurrence of this key in the file, which this entry overrides.
     pub replaces: Option<Place>,
 }
 
 impl Node {
-    /// Gives the members of an object; other values have none.
+    /// Returns the entries of an object, or none for other values.
     pub fn entries(&self) -> &[Entry] {
         match &self.value {
             Value::Object(entries) => entries,
@@ -96,7 +96,7 @@ impl Node {
         }
     }
 
-    /// Finds the value of a key such as `ports.dns`, in any case; `null` counts as missing.
+    /// Finds the value at a path such as `ports.dns`, ignoring case. `null` counts as missing.
     pub fn find(&self, key: &str) -> Option<&Self> {
         key.split('.').try_fold(self, |node, key| {
             let mut entries = node.entries().iter();
@@ -105,7 +105,7 @@ impl Node {
         })
     }
 
-    /// Gives the value without its places.
+    /// Converts to JSON, dropping the source locations.
     pub fn to_json(&self) -> serde_json::Value {
         match &self.value {
             Value::Null => serde_json::Value::Null,

@@ -1,4 +1,4 @@
-//! Reads texts, numbers, durations and addresses out of a field.
+//! Reads strings, numbers, durations and addresses from a field.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -18,11 +18,12 @@ use super::fields::{Dialect, Field, FromField};
 use super::problem::cut;
 use super::tree::Value;
 
-/// Longest domain, in octets: leaves room for names below it (RFC 1035 §2.3.4).
+/// Maximum domain length in bytes. Leaves space for names below it (RFC 1035 §2.3.4).
 const DOMAIN_OCTETS_MAX: usize = 128;
 
 impl Field<'_> {
-    /// Reads a text with `parse`. A complaint about a file asks for `wanted`.
+    /// Reads a string and converts it with `parse`. In a file, a type error says that `wanted` was
+    /// expected.
     pub fn parse<T, E: Display>(
         &mut self,
         wanted: &str,
@@ -32,12 +33,12 @@ impl Field<'_> {
         self.accept(parse(&text))
     }
 
-    /// Gives `None` for the empty text, which then counts as a missing value.
+    /// Returns `None` for an empty string, which then counts as unset.
     pub fn filled(&mut self) -> Option<&mut Self> {
         (!matches!(self.scalar(), Value::Text(text) if text.is_empty())).then_some(self)
     }
 
-    /// Reads a whole number within `range`, which a `T` must be able to hold.
+    /// Reads an integer within `range`, which must fit in `T`.
     pub fn integer<T: TryFrom<i64> + DeserializeOwned>(
         &mut self,
         range: RangeInclusive<i64>,
@@ -58,7 +59,7 @@ impl Field<'_> {
         )
     }
 
-    /// Reads a value in the form that serde gives it.
+    /// Deserializes the value with serde.
     pub fn deserialize<T: DeserializeOwned>(&self) -> Option<T> {
         self.accept(serde_json::from_value(self.node.to_json()))
     }
@@ -72,7 +73,8 @@ impl Field<'_> {
         }
     }
 
-    /// Gives the value; of a list of one in a file its item, and of several such files the last.
+    /// Returns the value. In a file, unwraps a one-element list; if several such lists were merged,
+    /// the last wins.
     fn scalar(&mut self) -> &mut Value {
         while self.dialect() == Dialect::File
             && let Value::List(items) = &mut self.node.value
@@ -85,13 +87,13 @@ impl Field<'_> {
     }
 }
 
-/// Reads a DNS domain, and gives it in lower case without a final dot.
+/// Reads a DNS domain and returns it in lower case, without a trailing dot.
 pub fn domain(field: &mut Field<'_>) -> Option<String> {
     let text = field.text("a domain as a string")?;
     parse_domain(&text).map_or_else(|reason| field.refuse(reason), Some)
 }
 
-/// Gives a DNS domain in lower case without a final dot, or the reason why the text is none.
+/// Validates a DNS domain and returns it in lower case, without a trailing dot.
 pub fn parse_domain(text: &str) -> Result<String, String> {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let fits = |octet: u8| octet.is_ascii_alphanumeric() || b"-_".contains(&octet);
@@ -107,14 +109,14 @@ pub fn parse_domain(text: &str) -> Result<String, String> {
     }
 }
 
-/// Reads a list of name servers, each once. The port is 53 where none is given.
+/// Reads a list of name servers and removes duplicates. The default port is 53.
 pub fn name_servers(field: &mut Field<'_>) -> Option<Vec<SocketAddr>> {
     let wanted = "an IP address with an optional port as a string";
     let all = field.list(|it| it.parse(wanted, |text| parse_name_server(text, 53)))?;
     Some(all.into_iter().unique().collect())
 }
 
-/// Reads the IP address of a name server, with `port` unless the text has one.
+/// Parses the IP address of a name server, using `port` unless the string has one.
 pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static str> {
     let bare = text.parse().map(|ip: IpAddr| SocketAddr::new(ip, port));
     match bare.or_else(|_| text.parse()) {
@@ -129,7 +131,7 @@ pub fn parse_name_server(text: &str, port: u16) -> Result<SocketAddr, &'static s
     }
 }
 
-/// Decodes the secret of a TSIG key. The reason why the text is none does not show the text.
+/// Decodes the secret of a TSIG key. The error never includes the secret.
 pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
     /// Half the output of SHA-256.
     const OCTETS_MIN: usize = 16;
@@ -143,7 +145,7 @@ pub fn parse_tsig_secret(text: &str) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Reads the headers of an HTTP check. A complaint shows no text of theirs: they hold secrets.
+/// Reads the headers of an HTTP check. Errors never quote their values, which may be secrets.
 pub fn headers<T: FromField>(field: &mut Field<'_>) -> Option<Vec<(String, Vec<T>)>> {
     field.map(|values| match values.node.value {
         Value::List(_) | Value::Null => values.get(),
@@ -183,7 +185,7 @@ from_field! {
         _ => field.expected("a boolean", "true or false"),
     },
     Address => |field| match field.dialect() {
-        // An earlier release may have accepted what this one refuses.
+        // An earlier release may have accepted what this one rejects.
         Dialect::Journal => Some(Self::from_text(&field.get::<String>()?)),
         _ => field.parse("an IP address or host name as a string", str::parse),
     },
@@ -194,14 +196,14 @@ from_field! {
         let pairs = field.map(String::from_field)?;
         field.accept(Self::validated(pairs))
     },
-    // A bare address is refused: it may be a slip that shuts all others out.
+    // A bare address is rejected: it may be a typo that locks everyone else out.
     Network => |field| field.parse("a network such as \"10.0.0.0/8\"", |text| {
         let network = text.parse().map(Self::truncated);
         network.map_err(|_| format!("{text:?} is not a network such as \"10.0.0.0/8\""))
     }),
 }
 
-/// A duration as Go writes it; in a body also a number of nanoseconds.
+/// A duration in Go's format. A body may also give an integer number of nanoseconds.
 impl FromField for Duration {
     fn from_field(field: &mut Field<'_>) -> Option<Self> {
         const IN_BODY: &str = "a duration like \"10s\" or an integer of nanoseconds of at least 0";

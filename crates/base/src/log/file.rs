@@ -1,8 +1,8 @@
-//! The log in files: a new one at each start, and whenever one is full or old enough.
+//! Log files with rotation: a new file at each start, and when the size or age limit is reached.
 //!
-//! Each is named after the time when it was begun, as in `herald-1797833386696321573.log`.
+//! Each file is named after its creation time, as in `herald-1797833386696321573.log`.
 //!
-//! **Invariant**: a log that cannot be written stops nothing. It says why, at most once a minute.
+//! **Invariant**: a write failure never stops the agent. It is reported at most once a minute.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -13,24 +13,23 @@ use std::time::{Duration, Instant};
 use crate::clock;
 use crate::document::keys;
 
-/// Shortest time between two complaints.
+/// Minimum interval between two error reports.
 const COMPLAINT_PAUSE: Duration = Duration::from_secs(60);
 
 keys! {
-    /// Where the log is written to, and when a new file begins.
+    /// Log file location and rotation settings.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct FileConfig {
-        /// File that gets the log besides standard output. The agent adds the time to its name. A
-        /// directory stands for `herald.log` in it.
+        /// File to write the log to, in addition to standard output. The agent appends a timestamp
+        /// to the name. For a directory, the name is `herald.log`.
         path: PathBuf => key("log_file"),
-        /// Size in octets at which a new log file begins; 0 is no bound. Default: `0`.
+        /// Size in bytes at which the log file is rotated; 0 means no limit. Default: `0`.
         octets_max: Option<u64>
             => key_with("log_rotate_bytes", |it| Some(it.integer(0..=i64::MAX).filter(|n| *n > 0))),
-        /// Age at which a new log file begins.
+        /// Age at which the log file is rotated.
         age_max: Duration = Duration::from_secs(24 * 3_600)
             => key_with("log_rotate_duration", |it| it.get().filter(|age| *age > Duration::ZERO)),
-        /// Number of older log files that are kept. The key says 0 for all and -1 for none.
-        /// Default: `0`.
+        /// Number of rotated log files to retain: 0 retains all, -1 none. Default: `0`.
         older_max: Option<usize>
             => key_with("log_rotate_max_files", |it| match it.integer::<i64>(-1..=1_000_000)? {
                 0 => None,
@@ -39,17 +38,17 @@ keys! {
     }
 }
 
-/// A file of the log cannot be written.
+/// A log file could not be written.
 #[derive(Debug, thiserror::Error)]
 #[error("log_file: cannot write {}: {source}", .path.display())]
 pub struct FileError {
     /// The file.
     pub path: PathBuf,
-    /// What the system says.
+    /// The underlying I/O error.
     pub source: io::Error,
 }
 
-/// The log in files, open.
+/// An open, rotating log file.
 #[derive(Debug)]
 pub struct LogFile {
     config: FileConfig,
@@ -57,16 +56,16 @@ pub struct LogFile {
     file: File,
     octets: u64,
     begun: Instant,
-    /// Whether the last write failed, perhaps in the middle of a line.
+    /// Whether the last write failed, possibly leaving a partial line.
     torn: bool,
     complained: Option<Instant>,
 }
 
 impl LogFile {
-    /// Begins a file.
+    /// Creates the first log file.
     ///
     /// # Errors
-    /// It cannot be written: its directory is not there, perhaps.
+    /// The file cannot be created, for example because its directory does not exist.
     pub fn create(config: FileConfig) -> Result<Self, FileError> {
         let (path, file) = begin(&config)?;
         remove_older(&config, &path);
@@ -81,11 +80,11 @@ impl LogFile {
         })
     }
 
-    /// Writes a line, to a new file if it is time for one.
+    /// Writes a line, rotating the file first if that is due.
     ///
     /// # Errors
-    /// The line is lost, or it is in a file that should have been followed by another. Told at most
-    /// once a minute.
+    /// The write failed and the line is lost, or rotation failed and the line went to the old file.
+    /// An error is returned at most once a minute.
     pub fn write(&mut self, line: &[u8]) -> Result<(), FileError> {
         let rotated = if self.is_over() {
             self.rotate()
@@ -104,7 +103,7 @@ impl LogFile {
         full || self.begun.elapsed() >= self.config.age_max
     }
 
-    /// Begins the next file; where that fails, the present one goes on.
+    /// Switches to a new file. On failure the current file stays in use.
     fn rotate(&mut self) -> Result<(), FileError> {
         (self.path, self.file) = begin(&self.config)?;
         (self.octets, self.begun, self.torn) = (0, clock::monotonic(), false);
@@ -113,6 +112,7 @@ impl LogFile {
     }
 
     fn append(&mut self, line: &[u8]) -> Result<(), FileError> {
+        // Terminate a partial line left by a failed write.
         let end: &[u8] = if self.torn { b"\n" } else { b"" };
         let written = self
             .file
@@ -138,7 +138,7 @@ impl LogFile {
     }
 }
 
-/// Directory, and what the names of all files begin and end with.
+/// Returns the directory, and the prefix and suffix shared by all log file names.
 fn parts(path: &Path) -> (PathBuf, String, String) {
     let text = path.to_string_lossy();
     if text.ends_with('/') || path.is_dir() {
@@ -156,7 +156,7 @@ fn parts(path: &Path) -> (PathBuf, String, String) {
     )
 }
 
-/// Makes a file that was not there: a link in its place is not followed.
+/// Creates a new log file. Fails if the path exists, so a symlink is never followed.
 fn begin(config: &FileConfig) -> Result<(PathBuf, File), FileError> {
     let (directory, start, end) = parts(&config.path);
     let time = clock::since_epoch().as_nanos();
@@ -173,8 +173,8 @@ fn begin(config: &FileConfig) -> Result<(PathBuf, File), FileError> {
     }
 }
 
-/// Removes the oldest files beyond those that are kept. What cannot be removed now is tried again
-/// with the next file.
+/// Deletes the oldest files beyond the retention limit. A failed deletion is retried at the next
+/// rotation.
 fn remove_older(config: &FileConfig, current: &Path) {
     let Some(older_max) = config.older_max else {
         return;
@@ -201,7 +201,7 @@ fn remove_older(config: &FileConfig, current: &Path) {
 mod tests {
     use super::*;
 
-    /// A directory that goes with the test.
+    /// A temporary directory, removed on drop.
     struct Directory(PathBuf);
 
     impl Directory {
@@ -212,7 +212,7 @@ mod tests {
             Self(path)
         }
 
-        /// What each file holds, by name.
+        /// Returns the name and contents of each file, sorted by name.
         fn files(&self) -> Vec<(String, String)> {
             let entries = fs::read_dir(&self.0).unwrap().map(|entry| entry.unwrap());
             let mut files: Vec<_> = entries

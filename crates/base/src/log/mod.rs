@@ -1,6 +1,6 @@
 //! Formats log events as lines, and writes them to files and listeners.
 //!
-//! Where events come from, and the agent's own log, are `agent::logging`'s.
+//! The event source and the agent's own log output are set up by the agent.
 
 mod file;
 mod monitor;
@@ -17,32 +17,32 @@ pub use file::{FileConfig, FileError, LogFile};
 pub use monitor::{ListenError, Listener, Monitor};
 pub use rarely::{INTERVAL, OncePerAddress, OncePerHour, OncePerMinute};
 
-/// One event of the log.
+/// A log event.
 #[derive(Clone, Debug)]
 pub struct Event<'a> {
     /// When it happened.
     pub time: Utc,
-    /// How grave it is.
+    /// The severity.
     pub level: Level,
-    /// The part of the program that speaks.
+    /// The component that logged it.
     pub module: &'a str,
-    /// What it says.
+    /// The message.
     pub message: &'a str,
-    /// Names and values beside it.
+    /// Structured fields, as names and values.
     pub fields: &'a [(&'static str, String)],
 }
 
-/// How a line is written.
+/// The format of a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Format {
-    /// For people: time, level, part, text, fields.
+    /// Human-readable: time, level, component, message, fields.
     Plain,
     /// One JSON object.
     Json,
 }
 
 impl Event<'_> {
-    /// The event as one line, with the newline at its end.
+    /// Formats the event as one line, including the trailing newline.
     pub fn line(&self, format: Format) -> String {
         match format {
             Format::Plain => {
@@ -53,7 +53,8 @@ impl Event<'_> {
         }
     }
 
-    /// One line: what others sent (names, paths) must not be able to begin a new one.
+    /// Formats the message and fields, escaping control characters so that untrusted input (names,
+    /// paths) cannot forge a new line.
     fn plain(&self) -> String {
         let mut text = self.message.to_owned();
         for (position, (name, value)) in self.fields.iter().enumerate() {
@@ -86,8 +87,8 @@ impl Event<'_> {
     }
 }
 
-/// Whether a terminal does something other than show it: it moves the cursor, breaks the line, or
-/// turns the direction of writing.
+/// Returns whether a terminal interprets the character instead of displaying it: it moves the
+/// cursor, breaks the line or changes the text direction.
 pub fn is_effective(letter: char) -> bool {
     letter.is_control()
         || matches!(
@@ -96,9 +97,9 @@ pub fn is_effective(letter: char) -> bool {
         )
 }
 
-/// Warns, once for each `feature`, that the system refuses something which the agent can run without.
+/// Warns, once per `feature`, that the OS rejected something the agent can run without.
 ///
-/// Emulators and sandboxes refuse socket options that Linux has.
+/// Emulators and sandboxes reject some Linux socket options.
 pub fn optional(feature: &'static str, outcome: Result<(), impl std::fmt::Display>) {
     static REFUSED: std::sync::Mutex<Vec<&str>> = std::sync::Mutex::new(Vec::new());
     if let Err(error) = outcome

@@ -1,9 +1,8 @@
-//! Streams the log to listeners, each at its own level and in its own format.
+//! Streams the log to listeners, each with its own level and format.
 //!
-//! **Invariant**: writing the log never waits for a listener. What one does not take in time is
-//! lost to it, and it is told how much.
-//! **Invariant**: while there is no listener, an event that the agent's own log does not want costs
-//! what it costs without this file.
+//! **Invariant**: logging never blocks on a listener. A slow listener loses lines and is told how
+//! many.
+//! **Invariant**: without listeners, an event below the agent's own log level costs nothing extra.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,21 +13,21 @@ use tracing::Level;
 use super::{Event, Format};
 use crate::clock::{self, Utc};
 
-/// Most listeners at a time.
+/// Maximum number of concurrent listeners.
 const LISTENERS_MAX: usize = 16;
 
-/// Most octets that wait for one listener.
+/// Maximum bytes queued for one listener.
 const WAITING_OCTETS_MAX: usize = 256 * 1024;
 
-/// A listener is refused.
+/// A listener was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListenError {
-    /// There are too many already. Safe to retry later.
+    /// The listener limit is reached. Safe to retry later.
     #[error("too many listen to the log, at most {LISTENERS_MAX} may")]
     TooMany,
 }
 
-/// Hands lines to the listeners. Clones share the listeners.
+/// Distributes log lines to listeners. Clones share the listeners.
 #[derive(Clone, Debug, Default)]
 pub struct Monitor {
     shared: Arc<Shared>,
@@ -52,7 +51,7 @@ struct Queue {
 #[derive(Debug, Default)]
 struct LineQueue {
     lines: String,
-    /// Lines that there was no room for behind these.
+    /// Number of lines dropped after `lines` because the queue was full.
     lost: u64,
     waker: Option<Waker>,
 }
@@ -65,7 +64,7 @@ pub struct Listener {
 }
 
 impl Monitor {
-    /// Adds a listener for events of this level and graver ones.
+    /// Adds a listener for events at `level` or more severe.
     ///
     /// # Errors
     /// [`ListenError`].
@@ -86,19 +85,20 @@ impl Monitor {
         Ok(Listener { monitor, queue })
     }
 
-    /// Whether a listener wants events of this level.
+    /// Returns whether any listener wants events of this level.
     pub fn wants(&self, level: Level) -> bool {
         rank(level) <= self.shared.wanted.load(Ordering::Relaxed)
     }
 
-    /// The most verbose level that a listener wants.
+    /// Returns the most verbose level that any listener wants.
     pub fn verbosity(&self) -> Option<Level> {
         let wanted = self.shared.wanted.load(Ordering::Relaxed);
         LEVELS.into_iter().find(|level| rank(*level) == wanted)
     }
 
-    /// Hands an event to the listeners that want it.
+    /// Queues an event for the listeners that want it.
     pub fn publish(&self, event: &Event<'_>) {
+        // Format the event at most once per format.
         let (mut plain, mut json) = (None, None);
         for queue in lock(&self.shared.listeners).iter() {
             if event.level <= queue.level {
@@ -111,7 +111,7 @@ impl Monitor {
         }
     }
 
-    /// Changes the listeners and updates the wanted level.
+    /// Applies `change` to the listeners and recomputes the most verbose level.
     fn change<R>(&self, change: impl FnOnce(&mut Vec<Arc<Queue>>) -> R) -> R {
         let mut listeners = lock(&self.shared.listeners);
         let result = change(&mut listeners);
@@ -131,7 +131,8 @@ impl Queue {
     fn push(&self, line: &str) {
         let mut waiting = lock(&self.waiting);
         if waiting.lost > 0 || waiting.lines.len() + line.len() > WAITING_OCTETS_MAX {
-            // What follows a gap must not stand before the word of it.
+            // After one drop, drop all later lines too, or they would appear before the notice of
+            // the gap.
             waiting.lost += 1;
         } else {
             waiting.lines.push_str(line);
@@ -143,7 +144,7 @@ impl Queue {
 }
 
 impl Listener {
-    /// The lines that have come since the last time, at least one.
+    /// Polls for the lines queued since the last call. Never returns an empty string.
     pub fn poll_lines(&mut self, context: &mut Context<'_>) -> Poll<String> {
         let mut waiting = lock(&self.queue.waiting);
         if waiting.lines.is_empty() && waiting.lost == 0 {
@@ -168,7 +169,7 @@ impl Drop for Listener {
     }
 }
 
-/// Makes the line that tells a listener how many lines it has missed.
+/// Formats the notice that tells a listener how many lines it missed.
 fn gap(lost: u64, format: Format) -> String {
     let event = Event {
         time: Utc::new(clock::since_epoch()),
@@ -180,7 +181,7 @@ fn gap(lost: u64, format: Format) -> String {
     event.line(format)
 }
 
-/// Every level, the gravest first.
+/// All levels, most severe first.
 const LEVELS: [Level; 5] = [
     Level::ERROR,
     Level::WARN,
@@ -189,7 +190,7 @@ const LEVELS: [Level; 5] = [
     Level::TRACE,
 ];
 
-/// 1 for the gravest level, to 5 for the most verbose.
+/// Returns 1 for the most severe level, up to 5 for the most verbose.
 fn rank(level: Level) -> u8 {
     LEVELS
         .into_iter()
@@ -198,7 +199,7 @@ fn rank(level: Level) -> u8 {
         .map_or(0, |(_, rank)| rank)
 }
 
-/// A panic elsewhere does not make the log useless.
+/// Locks `mutex`, ignoring poisoning.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -254,7 +255,7 @@ mod tests {
         for _ in 0..5 {
             say(&monitor, Level::INFO, &long);
         }
-        // Even what would fit: the order must not lie.
+        // Dropped although it would fit, to preserve the order.
         say(&monitor, Level::INFO, "short");
         let lines = read(&mut slow).unwrap();
         assert!(lines.len() < WAITING_OCTETS_MAX + 200);

@@ -1,4 +1,4 @@
-//! Keeps the log short where others decide how often something happens.
+//! Rate-limits log lines that remote peers can trigger.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,10 +9,10 @@ use tokio::time::Instant;
 
 use crate::clock;
 
-/// Time between two lines about one name.
+/// Minimum interval between two lines about the same name.
 pub const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Names that are kept in mind; beyond them nothing new is told.
+/// Maximum number of names tracked. At the limit, lines about new names are suppressed.
 const NAMES_MAX: usize = 1_024;
 
 /// Allows one log line a minute for each name.
@@ -21,7 +21,7 @@ pub type OncePerMinute = OncePer<{ INTERVAL.as_secs() }>;
 /// Allows one log line an hour for each name.
 pub type OncePerHour = OncePer<3_600>;
 
-/// Allows one log line in `SECONDS` for each name.
+/// Allows one log line every `SECONDS` for each name.
 #[derive(Debug, Default)]
 pub struct OncePer<const SECONDS: u64> {
     told: HashMap<String, Duration>,
@@ -30,7 +30,8 @@ pub struct OncePer<const SECONDS: u64> {
 impl<const SECONDS: u64> OncePer<SECONDS> {
     const INTERVAL: Duration = Duration::from_secs(SECONDS);
 
-    /// Whether a line about `name` is due at `now`, counted from any fixed point.
+    /// Returns whether a line about `name` may be logged, and if so records it. `now` is measured
+    /// from any fixed point.
     pub fn tells(&mut self, now: Duration, name: &str) -> bool {
         if let Some(told) = self.told.get_mut(name) {
             let due = now.saturating_sub(*told) >= Self::INTERVAL;
@@ -60,7 +61,7 @@ pub struct OncePerAddress {
 }
 
 impl OncePerAddress {
-    /// Whether a line about `address` is due.
+    /// Returns whether a line about `address` may be logged, and if so records it.
     pub fn is_due(&self, address: IpAddr) -> bool {
         let now = clock::now().saturating_duration_since(self.start);
         let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! Declares the counters and gauges of a part in one table.
+//! The `metrics!` macro, which declares a component's counters and gauges in one table.
 
 use std::ops::Deref;
 
@@ -7,8 +7,8 @@ use prometheus_client::metrics::gauge::Gauge;
 
 /// Declares a struct of metrics, and a `new(&Metrics)` that registers them in this order.
 ///
-/// A row is `field: Type = "name", "help";`. Label names in brackets behind the type make the field
-/// a [`Labelled`]. A type without a default takes its first value behind the help text.
+/// A row is `field: Type = "name", "help";`. Label names in brackets after the type make the field
+/// a [`Labelled`]. A type without a default takes its initial value after the help text.
 #[macro_export]
 macro_rules! figures {
     ($(#[$doc:meta])* $vis:vis struct $set:ident {$(
@@ -22,7 +22,7 @@ macro_rules! figures {
         }
 
         impl $set {
-            /// Registers the metrics. Clones count together.
+            /// Registers the metrics. Clones share the same values.
             $vis fn new(metrics: &$crate::metrics::Metrics) -> Self {
                 Self {$($field: {
                     let metric = metrics.register($name, $help, figures!(@first $($first)?));
@@ -63,12 +63,12 @@ impl<M, const N: usize> Labelled<M, N> {
     }
 }
 
-/// Sets a gauge to a count, or to the greatest value that it can show.
+/// Sets a gauge to `count`, saturating at `i64::MAX`.
 pub fn set_count(gauge: &Gauge, count: impl TryInto<i64>) {
     gauge.set(count.try_into().unwrap_or(i64::MAX));
 }
 
-/// Keeps a gauge raised by one until it is dropped.
+/// Increments a gauge, and decrements it on drop.
 #[derive(Debug)]
 pub struct GaugeGuard(Gauge);
 

@@ -1,7 +1,7 @@
-//! Counts: a registry value handed to the parts, so that many agents can live in one process.
+//! The metrics registry. It is passed to each component, so that many agents can share a process.
 //!
-//! Owns names (prefix and filter) and what is shown; `text` reads and converts what the encoder
-//! writes. A figure is either counted where it happens or computed when it is asked for.
+//! The registry applies the name prefix and the filter; `text` parses and converts the encoder's
+//! output. A metric is either updated when an event occurs or computed at scrape time.
 
 pub mod figures;
 mod naming;
@@ -46,12 +46,12 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// An empty registry that names and shows everything as herald does by itself.
+    /// Creates an empty registry with the default prefix and no filter.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty registry with other names.
+    /// Creates an empty registry with the given prefix and filter.
     pub fn named(naming: Naming) -> Self {
         Self {
             shared: Arc::new(Shared {
@@ -63,9 +63,8 @@ impl Metrics {
         }
     }
 
-    /// Adds `metric` under `name` (without the prefix `herald_` or the suffix `_total`, which are
-    /// added) and hands it back for counting. It is counted, but not shown, where the filter
-    /// excludes it.
+    /// Registers `metric` under `name` and returns it. The prefix `herald_` and the suffix `_total`
+    /// are added here. A metric that the filter excludes still counts, but is not exported.
     pub fn register<M>(&self, name: &str, help: &str, metric: M) -> M
     where
         M: Metric + Clone,
@@ -75,11 +74,11 @@ impl Metrics {
         metric
     }
 
-    /// The set of metrics of type `T`, made by `register` on the first call: for parts of which an
-    /// agent has several, whose figures differ by a label.
+    /// Returns the metric set of type `T`, calling `register` the first time. For components that
+    /// an agent has several of, whose metrics differ by a label.
     ///
     /// # Panics
-    /// Never: what is kept under a type is of that type.
+    /// Never: each set is stored under its own `TypeId`.
     pub fn set<T>(&self, register: impl FnOnce(&Self) -> T) -> T
     where
         T: Clone + Send + 'static,
@@ -94,7 +93,8 @@ impl Metrics {
             .clone()
     }
 
-    /// Shows a gauge that `read` computes when it is asked for. It must not ask these metrics.
+    /// Registers a gauge that `read` computes at scrape time. `read` must not call into this
+    /// registry.
     pub fn show<F>(&self, name: &str, help: &str, read: F)
     where
         F: Fn() -> f64 + Send + Sync + 'static,
@@ -103,7 +103,7 @@ impl Metrics {
         self.add(name, help, Single(MetricType::Gauge, read));
     }
 
-    /// Shows gauges under one name that differ by the value of one label.
+    /// Registers a family of computed gauges that differ by the value of one label.
     pub fn show_each<F, const N: usize>(&self, name: &str, help: &str, label: &'static str, read: F)
     where
         F: Fn() -> [(&'static str, f64); N] + Send + Sync + 'static,
@@ -112,7 +112,7 @@ impl Metrics {
         self.add(name, help, shown::GaugeFamily { label, read });
     }
 
-    /// Shows a gauge under exactly this name: one that means the same in every program.
+    /// Registers a computed gauge without the prefix, for names that are standard across programs.
     pub fn show_standard<F>(&self, name: &str, help: &str, read: F)
     where
         F: Fn() -> f64 + Send + Sync + 'static,
@@ -120,7 +120,7 @@ impl Metrics {
         self.add(name.to_owned(), help, Single(MetricType::Gauge, read));
     }
 
-    /// Shows a sum that only grows under exactly this name, with `_total` at its end.
+    /// Registers a computed counter without the prefix. The suffix `_total` is added.
     pub fn show_standard_sum<F>(&self, name: &str, help: &str, read: F)
     where
         F: Fn() -> f64 + Send + Sync + 'static,
@@ -128,7 +128,7 @@ impl Metrics {
         self.add(name.to_owned(), help, Single(MetricType::Counter, read));
     }
 
-    /// Shows constant labels, as of the build.
+    /// Registers an info metric with constant labels, such as the build version.
     pub fn show_info<const N: usize>(
         &self,
         name: &str,
@@ -139,12 +139,12 @@ impl Metrics {
         self.add(name, help, Info::new(labels));
     }
 
-    /// Time since these metrics began to count.
+    /// Returns the time since the registry was created.
     pub fn age(&self) -> Duration {
         clock::monotonic().duration_since(self.shared.start)
     }
 
-    /// The current figures as `OpenMetrics` 1.0 text.
+    /// Encodes the current metrics as `OpenMetrics` 1.0 text.
     pub fn text(&self) -> String {
         let mut text = String::new();
         let registry = self.lock();
@@ -154,12 +154,13 @@ impl Metrics {
         text
     }
 
-    /// The current figures as Prometheus text 0.0.4, for clients that do not ask for `OpenMetrics`.
+    /// Encodes the current metrics as Prometheus text 0.0.4, for clients that do not request
+    /// `OpenMetrics`.
     pub fn plain_text(&self) -> String {
         text::to_plain(&self.text())
     }
 
-    /// The current figures, family by family, in the order of their registration.
+    /// Returns the current metric families, in registration order.
     pub fn families(&self) -> Vec<Family> {
         text::read(&self.text())
     }
@@ -170,7 +171,7 @@ impl Metrics {
         }
     }
 
-    /// A panic elsewhere does not make the figures useless.
+    /// Locks the registry, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, Registry> {
         let registry = &self.shared.registry;
         registry.lock().unwrap_or_else(PoisonError::into_inner)

@@ -1,60 +1,60 @@
-//! How figures are named, and which are shown (`telemetry.metrics_prefix`, `.prefix_filter`,
+//! Metric name prefix and export filter (`telemetry.metrics_prefix`, `.prefix_filter`,
 //! `.filter_default`).
 
 use crate::document::keys;
 
 use std::str::FromStr;
 
-/// Longest prefix and longest rule, in octets.
+/// Maximum length of a prefix or rule, in bytes.
 const OCTETS_MAX: usize = 128;
 
 keys! {
-    /// Names of figures.
+    /// The metric name prefix and export filter.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Naming {
-        /// Start of the names of herald's own metrics, before a `_`.
+        /// Prefix of herald's own metric names, joined with `_`.
         prefix: String = "herald".to_owned()
             => key_with("telemetry.metrics_prefix", |prefix| {
                 prefix.parse("a prefix as a string", Naming::validate_prefix)
             })
                 .shown("Telemetry.MetricsPrefix"),
-        /// Rules that show (`+prefix`) or hide (`-prefix`) metrics. The longest matching rule
-        /// decides; of two equal ones, the one that hides.
+        /// Rules that export (`+prefix`) or hide (`-prefix`) metrics. The longest matching rule
+        /// wins; on a tie, the metric is hidden.
         rules: Vec<Rule>
             => key_with("telemetry.prefix_filter", |rules| {
                 rules.list(|rule| rule.parse("a rule such as \"-herald.http\"", str::parse))
             }),
-        /// Shows the metrics that no rule of `telemetry.prefix_filter` matches.
+        /// Whether to export metrics that match no rule of `telemetry.prefix_filter`.
         otherwise: bool = true => key("telemetry.filter_default").shown("Telemetry.FilterDefault"),
     }
 }
 
-/// Shows (`+name`) or hides (`-name`) what begins with a name. Dots in it stand for `_`.
+/// A filter rule that exports (`+name`) or hides (`-name`) metrics by prefix. Dots stand for `_`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     show: bool,
     start: String,
 }
 
-/// Why a text is no part of a name or no rule; nothing was changed.
+/// An invalid metric prefix or filter rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NamingError {
-    /// Neither `+` nor `-` stands at its begin.
+    /// The rule starts with neither `+` nor `-`.
     #[error("rule {text:?} must begin with '+' (show) or '-' (hide)")]
     Sign {
         /// The rule.
         text: String,
     },
-    /// Nothing is left behind the sign, or the prefix is empty.
+    /// The prefix is empty, or nothing follows the sign.
     #[error("a prefix must not be empty")]
     Empty,
-    /// It is too long.
+    /// The prefix is too long.
     #[error("prefix has {octets} octets, at most {OCTETS_MAX} are allowed")]
     Length {
         /// Its length.
         octets: usize,
     },
-    /// No name can have these characters.
+    /// The prefix has characters that are invalid in a metric name.
     #[error(
         "prefix {text:?} must consist of letters, digits, '_' and '.', and not begin with a digit"
     )]
@@ -65,7 +65,7 @@ pub enum NamingError {
 }
 
 impl Naming {
-    /// Checks a prefix and writes it as it stands in names.
+    /// Validates a prefix and returns it with dots replaced by `_`.
     ///
     /// # Errors
     /// [`NamingError`].
@@ -83,12 +83,12 @@ impl Naming {
         Ok(text.replace('.', "_"))
     }
 
-    /// The whole name of one of herald's own figures.
+    /// Returns `name` with the prefix.
     pub(super) fn full(&self, name: &str) -> String {
         format!("{}_{name}", self.prefix)
     }
 
-    /// Whether a figure of this whole name is shown.
+    /// Returns whether the filter exports the metric with this full name.
     pub(super) fn shows(&self, name: &str) -> bool {
         let fitting = self
             .rules

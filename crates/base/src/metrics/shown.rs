@@ -1,4 +1,4 @@
-//! Figures that are computed when they are asked for.
+//! Metrics that are computed at scrape time.
 
 use std::fmt;
 
@@ -23,7 +23,7 @@ impl<F: Fn() -> f64> EncodeMetric for Single<F> {
     }
 }
 
-/// Several gauges of one name, each with another value of one label.
+/// Computed gauges that share a name and differ by the value of one label.
 #[derive(derive_more::Debug)]
 pub(super) struct GaugeFamily<F> {
     pub(super) label: &'static str,

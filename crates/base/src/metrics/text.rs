@@ -1,47 +1,47 @@
-//! Reads the `OpenMetrics` text that the encoder writes, and turns it into the older format.
+//! Parses the encoder's `OpenMetrics` text and converts it to the Prometheus 0.0.4 format.
 //!
-//! Only ever sees that text, whose lines are in order: for each family `# HELP`, `# TYPE`, perhaps
-//! `# UNIT`, then its samples. A line that does not fit is left out.
+//! The input always comes from that encoder, so each family is `# HELP`, `# TYPE`, optionally
+//! `# UNIT`, then its samples. Malformed lines are skipped.
 
 /// The type of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum Kind {
-    /// Only grows.
+    /// Only increases.
     Counter,
     /// Goes up and down.
     Gauge,
-    /// Times or sizes in buckets, with their sum and number.
+    /// Durations or sizes in buckets, with their sum and count.
     Histogram,
-    /// Always 1: its labels are what it says.
+    /// Always 1; the information is in the labels.
     Info,
-    /// Something else.
+    /// Any other type.
     Unknown,
 }
 
-/// All figures of one name.
+/// All samples of one metric name.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Family {
     /// The name, without the suffixes of its samples.
     pub name: String,
-    /// What the figures are.
+    /// The metric type.
     pub kind: Kind,
-    /// In the order in which they are written.
+    /// The samples, in output order.
     pub samples: Vec<Sample>,
 }
 
-/// One figure.
+/// One sample of a metric.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
-    /// What follows the family's name: nothing, or as in `_total`, `_bucket`, `_sum`.
+    /// The suffix after the family name: empty, or for example `_total`, `_bucket`, `_sum`.
     pub suffix: String,
-    /// Labels in the order in which they are written.
+    /// The labels, in output order.
     pub labels: Vec<(String, String)>,
     /// The value.
     pub value: f64,
 }
 
-/// Reads every family.
+/// Parses all metric families.
 pub(super) fn read(text: &str) -> Vec<Family> {
     let mut families: Vec<Family> = Vec::new();
     for line in text.lines() {
@@ -60,13 +60,14 @@ pub(super) fn read(text: &str) -> Vec<Family> {
     families
 }
 
-/// Converts to Prometheus text 0.0.4: there a family has the name of its samples, and neither infos
-/// nor units exist.
+/// Converts to Prometheus text 0.0.4, in which a family is named like its samples and there are no
+/// info metrics or units.
 pub(super) fn to_plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
         let help = line.strip_prefix("# HELP ");
+        // The suffix on a `# HELP` line depends on the type, which is on the next line.
         let following = lines.peek().and_then(|next| type_of(next));
         if let (Some(help), Some((name, kind))) = (help, following) {
             let suffix = plain_suffix(kind);
@@ -100,13 +101,13 @@ fn plain_kind(kind: Kind) -> &'static str {
     }
 }
 
-/// Name and kind, of a line that says them.
+/// Parses the name and type from a `# TYPE` line.
 fn type_of(line: &str) -> Option<(&str, Kind)> {
     let (name, kind) = line.strip_prefix("# TYPE ")?.split_once(' ')?;
     Some((name, kind.parse().unwrap_or(Kind::Unknown)))
 }
 
-/// Reads `name_suffix{label="value"} 1`.
+/// Parses `name_suffix{label="value"} 1`.
 fn sample(family: &str, line: &str) -> Option<Sample> {
     let rest = line.strip_prefix(family)?;
     let end = rest.find(['{', ' '])?;
@@ -125,7 +126,7 @@ fn sample(family: &str, line: &str) -> Option<Sample> {
 /// Labels and their values.
 type Labels = Vec<(String, String)>;
 
-/// Reads labels up to the `}`, and gives what follows.
+/// Parses labels up to the `}`. Also returns the remaining input.
 fn labels(mut rest: &str) -> Option<(Labels, &str)> {
     let mut labels = Vec::new();
     loop {
@@ -139,7 +140,7 @@ fn labels(mut rest: &str) -> Option<(Labels, &str)> {
     }
 }
 
-/// Reads a value up to its closing quote, and gives what follows.
+/// Parses a label value up to its closing quote. Also returns the remaining input.
 fn value(quoted: &str) -> Option<(String, &str)> {
     let mut value = String::new();
     let mut letters = quoted.char_indices();

@@ -1,11 +1,12 @@
 //! The two dialects of `MessagePack` that Go agents write, for gossip and for the agent RPC.
 //!
-//! The old dialect knows one family for text and octets (`a0`–`bf`, `da`, `db`); the new one writes
-//! text of 32 to 255 octets as `d9` and octets as `c4`–`c6`. Both are read alike. [`Reader`] borrows
-//! and never allocates: a length or count that the input cannot hold is an error before anything is
-//! made for it. [`Scanner`] finds the end of values that arrive piece by piece. [`Writer`] appends to a buffer of the caller.
+//! The old dialect has one type for strings and binary data (`a0`–`bf`, `da`, `db`). The new one
+//! writes strings of 32 to 255 bytes as `d9` and binary data as `c4`–`c6`. The reader accepts both.
+//! [`Reader`] borrows and never allocates: a length or count that exceeds the input is an error
+//! before any memory is reserved. [`Scanner`] finds the end of values that arrive in pieces.
+//! [`Writer`] appends to the caller's buffer.
 //!
-//! Source: the `MessagePack` specification, and what the agents were seen to write.
+//! Source: the `MessagePack` specification, and observed agent traffic.
 
 mod reader;
 mod scanner;

@@ -1,43 +1,43 @@
-//! Reads values one after the other from octets.
+//! Decodes consecutive values from a byte slice.
 
-/// Nesting that is skipped at most; deeper input is refused.
+/// Maximum nesting depth of a skipped value. Deeper input is rejected.
 pub(super) const DEPTH_MAX: usize = 16;
 
-/// The octets are not what they should be; nothing is known about what follows.
+/// The input is malformed. The rest of it cannot be interpreted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// The input ends inside a value, or announces more than is there.
+    /// The input ends inside a value, or declares more than it contains.
     #[error("the input ends inside a value")]
     Truncated,
     /// A value of another type was expected.
     #[error("octet {marker:#04x} does not begin {expected}")]
     Type {
-        /// First octet of the value.
+        /// First byte of the value.
         marker: u8,
-        /// What should have been there.
+        /// The expected type.
         expected: &'static str,
     },
     /// The number is negative or does not fit.
     #[error("number out of range")]
     Range,
-    /// The text is not UTF-8.
+    /// The string is not UTF-8.
     #[error("text is not UTF-8")]
     Text,
     /// Arrays and maps are nested too deeply.
     #[error("values are nested deeper than {DEPTH_MAX}")]
     Depth,
-    /// The value is longer than what is allowed for it.
+    /// The value exceeds its size limit.
     #[error("value is longer than {octets_max} octets")]
     Limit {
-        /// What is allowed.
+        /// The limit.
         octets_max: usize,
     },
 }
 
-/// Reads a map, in any order of keys, into one new variable for each row. Errors leave with `?`.
+/// Reads a map, in any key order, into one new variable per row. Errors propagate with `?`.
 ///
-/// A missing key leaves the default. Unknown keys are skipped, so that fields of later releases do
-/// no harm; with `..part` at the end they are offered to `part.read` first.
+/// A missing key leaves the default. Unknown keys are skipped, for compatibility with later
+/// releases. With `..part` at the end, they are first offered to `part.read`.
 #[macro_export]
 macro_rules! read_map {
     ($reader:ident {
@@ -55,16 +55,17 @@ macro_rules! read_map {
 }
 pub use read_map;
 
-/// Reads from a slice; what is read is borrowed from it.
+/// A decoder over a byte slice. Decoded values borrow from the slice.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],
-    /// Entries that decoders may still make of this input; `None` leaves them their own limits.
+    /// How many more entries decoders may create from this input. With `None`, their own limits
+    /// apply.
     pub allowance: Option<usize>,
 }
 
 impl<'a> Reader<'a> {
-    /// Reads `octets` from the start.
+    /// Creates a reader at the start of the input.
     pub fn new(octets: &'a [u8]) -> Self {
         Self {
             rest: octets,
@@ -72,15 +73,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// What has not been read yet.
+    /// Returns the unread input.
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// Takes `count` octets as they are.
+    /// Consumes `count` raw bytes.
     ///
     /// # Errors
-    /// There are fewer.
+    /// Fewer bytes remain.
     pub fn take(&mut self, count: usize) -> Result<&'a [u8], ReadError> {
         let (taken, rest) = self
             .rest
@@ -90,10 +91,10 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    /// Number of the pairs that follow; nil is an empty map.
+    /// Reads a map header and returns the number of pairs. Nil is an empty map.
     ///
     /// # Errors
-    /// The value is no map, or the input cannot hold that many pairs.
+    /// The value is not a map, or the input cannot hold that many pairs.
     pub fn map(&mut self) -> Result<usize, ReadError> {
         let count = match self.octet()? {
             0xc0 => 0,
@@ -105,10 +106,10 @@ impl<'a> Reader<'a> {
         self.bounded(count, 2)
     }
 
-    /// Number of the values that follow; nil is an empty array.
+    /// Reads an array header and returns the number of values. Nil is an empty array.
     ///
     /// # Errors
-    /// The value is no array, or the input cannot hold that many values.
+    /// The value is not an array, or the input cannot hold that many values.
     pub fn array(&mut self) -> Result<usize, ReadError> {
         let count = match self.octet()? {
             0xc0 => 0,
@@ -120,7 +121,7 @@ impl<'a> Reader<'a> {
         self.bounded(count, 1)
     }
 
-    /// Reads an array, each value with `read`. The announced number reserves no memory.
+    /// Reads an array, each value with `read`. The declared length reserves no memory.
     ///
     /// # Errors
     /// As [`Reader::array`], or the first error of `read`.
@@ -131,10 +132,10 @@ impl<'a> Reader<'a> {
         (0..self.array()?).map(|_| read(self)).collect()
     }
 
-    /// Text or octets of either dialect; nil is empty.
+    /// Reads a string or binary value of either dialect. Nil is empty.
     ///
     /// # Errors
-    /// The value is neither, or is cut.
+    /// The value has another type, or is truncated.
     pub fn octets(&mut self) -> Result<&'a [u8], ReadError> {
         let count = match self.octet()? {
             0xc0 => 0,
@@ -147,7 +148,7 @@ impl<'a> Reader<'a> {
         self.take(count)
     }
 
-    /// Text of either dialect; nil is empty.
+    /// Reads a string of either dialect. Nil is empty.
     ///
     /// # Errors
     /// As [`Reader::octets`], or it is not UTF-8.
@@ -155,28 +156,28 @@ impl<'a> Reader<'a> {
         std::str::from_utf8(self.octets()?).map_err(|_| ReadError::Text)
     }
 
-    /// A whole number of any width and signedness that fits; nil is 0.
+    /// Reads a non-negative integer, encoded with any width and signedness. Nil is 0.
     ///
     /// # Errors
-    /// The value is no whole number, is negative, or does not fit `T`.
+    /// The value is not an integer, is negative, or does not fit `T`.
     pub fn unsigned<T: TryFrom<u64>>(&mut self) -> Result<T, ReadError> {
         let number = u64::try_from(self.integer()?).map_err(|_| ReadError::Range)?;
         T::try_from(number).map_err(|_| ReadError::Range)
     }
 
-    /// A whole number that may be negative; nil is 0.
+    /// Reads a signed integer. Nil is 0.
     ///
     /// # Errors
-    /// The value is no whole number or does not fit `T`.
+    /// The value is not an integer or does not fit `T`.
     pub fn signed<T: TryFrom<i64>>(&mut self) -> Result<T, ReadError> {
         let number = i64::try_from(self.integer()?).map_err(|_| ReadError::Range)?;
         T::try_from(number).map_err(|_| ReadError::Range)
     }
 
-    /// A truth value, also as 0 or 1; nil is `false`.
+    /// Reads a boolean, also accepting 0 and 1. Nil is `false`.
     ///
     /// # Errors
-    /// The value is none.
+    /// The value is not a boolean.
     pub fn boolean(&mut self) -> Result<bool, ReadError> {
         match self.octet()? {
             0xc0 | 0xc2 | 0x00 => Ok(false),
@@ -185,10 +186,10 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// A number with a fraction, or a whole one; nil is 0.
+    /// Reads a float or an integer. Nil is 0.
     ///
     /// # Errors
-    /// The value is no number.
+    /// The value is not a number.
     pub fn float(&mut self) -> Result<f64, ReadError> {
         match self.peek()? {
             0xca => {
@@ -207,7 +208,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Whether nil comes next; it is taken if so.
+    /// Consumes the next value if it is nil, and returns whether it was.
     pub fn nil(&mut self) -> bool {
         match self.rest.split_first() {
             Some((0xc0, rest)) => {
@@ -218,15 +219,15 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Leaves out the next value, whatever it is.
+    /// Skips the next value, whatever its type.
     ///
     /// # Errors
-    /// It is cut or nested too deeply.
+    /// The value is truncated or nested too deeply.
     pub fn skip(&mut self) -> Result<(), ReadError> {
         self.skip_below(DEPTH_MAX)
     }
 
-    /// The next value as it is written.
+    /// Returns the next value in its encoded form.
     ///
     /// # Errors
     /// As [`Reader::skip`].
@@ -299,7 +300,8 @@ impl<'a> Reader<'a> {
             .fold(0, |length, octet| length << 8 | usize::from(*octet)))
     }
 
-    /// Each value takes an octet at least, so a count beyond the input is a lie.
+    /// Rejects a count that the remaining input cannot hold, since each value takes at least one
+    /// byte.
     fn bounded(&self, count: usize, octets_each: usize) -> Result<usize, ReadError> {
         if count > self.rest.len() / octets_each {
             return Err(ReadError::Truncated);
@@ -312,8 +314,8 @@ fn unexpected(marker: u8, expected: &'static str) -> ReadError {
     ReadError::Type { marker, expected }
 }
 
-/// Octets of the value without the values in it, and their number; `None` if the input ends before
-/// that is known.
+/// Returns a value's size in bytes, excluding nested values, and the number of nested values.
+/// Returns `None` if the input ends before that is known.
 pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError> {
     let Some((&marker, rest)) = value.split_first() else {
         return Ok(None);
@@ -335,7 +337,7 @@ pub(super) fn measure(value: &[u8]) -> Result<Option<(usize, usize)>, ReadError>
         0xc4 | 0xd9 => (1, 0),
         0xc5 | 0xda | 0xdc | 0xde => (2, 0),
         0xc6 | 0xdb | 0xdd | 0xdf => (4, 0),
-        // An extension has an octet for its type.
+        // An extension has one more byte, for its type.
         0xc7 => (1, 1),
         0xc8 => (2, 1),
         0xc9 => (4, 1),

@@ -1,22 +1,22 @@
-//! Finds where values end in input that arrives piece by piece.
+//! Finds value boundaries in input that arrives in pieces.
 
 use super::reader::{DEPTH_MAX, ReadError, measure};
 
-/// Walks over values without reading them, and goes on where it stopped when more input is there.
+/// Steps over values without decoding them, and resumes when more input arrives.
 ///
-/// It is given all input from the first value on each time, and looks at no octet twice. It keeps
-/// one number for each level of nesting.
+/// Each call takes all input from the first value on, but examines no byte twice. The state is one
+/// counter per nesting level.
 #[derive(Clone, Debug)]
 pub struct Scanner {
-    /// Octets that belong to the values as far as they have been walked; may be ahead of the input.
+    /// Offset of the end of the values scanned so far. May be beyond the input.
     position: usize,
-    /// Values that are still to come, the innermost array or map last.
+    /// Number of values still expected at each nesting level, innermost last.
     pending: Vec<usize>,
     octets_max: usize,
 }
 
 impl Scanner {
-    /// Walks over `values` values that take `octets_max` octets at most.
+    /// Creates a scanner for `values` values, with a limit on their total size in bytes.
     pub fn new(values: usize, octets_max: usize) -> Self {
         Self {
             position: 0,
@@ -25,11 +25,11 @@ impl Scanner {
         }
     }
 
-    /// The octets that all values take, once they are all in `input`.
+    /// Returns the total size of the values once all of them are in `input`.
     ///
     /// # Errors
-    /// What is there begins no value, is nested too deeply, or announces more than the limit; no
-    /// later input can make it good.
+    /// The input has an invalid marker, is nested too deeply, or declares more than the limit. More
+    /// input cannot fix that.
     pub fn advance(&mut self, input: &[u8]) -> Result<Option<usize>, ReadError> {
         loop {
             while self.pending.pop_if(|values| *values == 0).is_some() {}
@@ -44,7 +44,7 @@ impl Scanner {
             };
             *values -= 1;
             self.position = self.position.saturating_add(octets);
-            // Each value takes an octet at least.
+            // Each nested value takes at least one byte.
             if self.position.saturating_add(inner) > self.octets_max {
                 return Err(ReadError::Limit {
                     octets_max: self.octets_max,
@@ -52,7 +52,7 @@ impl Scanner {
             }
             if inner > 0 {
                 self.pending.push(inner);
-                // The first number is not a level of nesting.
+                // The first counter is not a nesting level.
                 if self.pending.len() > DEPTH_MAX + 1 {
                     return Err(ReadError::Depth);
                 }

@@ -14,7 +14,7 @@ fn new(write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     out
 }
 
-/// Every form in which `number` may be written.
+/// Returns every valid encoding of `number`.
 fn forms(number: i64) -> Vec<Vec<u8>> {
     let mut forms = Vec::new();
     let mut form = |marker: u8, octets: Option<Vec<u8>>| {
@@ -256,7 +256,7 @@ fn a_scanner_refuses_what_is_announced_beyond_its_limit() {
     assert_eq!(Scanner::new(0, 0).advance(b""), Ok(Some(0)));
 }
 
-/// A value of any type, up to a depth that is skipped.
+/// Generates an encoded value of any type, within the depth limit.
 fn value() -> impl Strategy<Value = Vec<u8>> {
     let leaf = prop_oneof![
         any::<i64>().prop_map(|number| old(|writer| writer.signed(number))),

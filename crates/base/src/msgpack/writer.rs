@@ -1,18 +1,18 @@
-//! Writes values one after the other.
+//! Encodes consecutive values into a buffer.
 
 use std::net::IpAddr;
 
-/// How text and octets are written.
+/// How strings and binary data are encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
-    /// One family for both: what gossip and the agent RPC use.
+    /// One type for both. Used by gossip and the agent RPC.
     Old,
-    /// Text and octets differ: what the payload of events uses.
+    /// Separate string and binary types. Used in event payloads.
     New,
 }
 
-/// Appends values to a buffer. The caller keeps maps and arrays as long as it says, and the keys of
-/// maps in order where the octets matter.
+/// Appends values to a buffer. The caller must write as many items as each map or array header
+/// declares, and order map keys where the exact bytes matter.
 #[derive(Debug)]
 pub struct Writer<'b> {
     out: &'b mut Vec<u8>,
@@ -20,7 +20,7 @@ pub struct Writer<'b> {
 }
 
 impl<'b> Writer<'b> {
-    /// Writes the old dialect.
+    /// Creates a writer for the old dialect.
     pub fn old(out: &'b mut Vec<u8>) -> Self {
         Self {
             out,
@@ -28,7 +28,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Writes the new dialect.
+    /// Creates a writer for the new dialect.
     pub fn new(out: &'b mut Vec<u8>) -> Self {
         Self {
             out,
@@ -36,7 +36,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Begins a map of `pairs` pairs.
+    /// Writes the header of a map with `pairs` pairs.
     pub fn map(&mut self, pairs: usize) {
         match u16::try_from(pairs) {
             Ok(pairs @ 0..=15) => self.out.push(0x80 | low(pairs)),
@@ -45,13 +45,13 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Writes a key of a map; its value is to follow.
+    /// Writes a map key. The value must follow.
     pub fn key(&mut self, key: &str) -> &mut Self {
         self.text(key);
         self
     }
 
-    /// Begins an array of `values` values.
+    /// Writes the header of an array with `values` values.
     pub fn array(&mut self, values: usize) {
         match u16::try_from(values) {
             Ok(values @ 0..=15) => self.out.push(0x90 | low(values)),
@@ -60,7 +60,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Text.
+    /// Writes a string.
     pub fn text(&mut self, text: &str) {
         match (text.len(), self.dialect) {
             (octets @ 32..=255, Dialect::New) => {
@@ -71,7 +71,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Octets.
+    /// Writes binary data.
     pub fn octets(&mut self, octets: &[u8]) {
         if self.dialect == Dialect::Old {
             return self.family(octets);
@@ -84,7 +84,7 @@ impl<'b> Writer<'b> {
         self.out.extend_from_slice(octets);
     }
 
-    /// Octets, or nil where there are none, as Go writes an empty slice.
+    /// Writes binary data, or nil if it is empty, as Go does.
     pub fn octets_or_nil(&mut self, octets: &[u8]) {
         match octets {
             [] => self.nil(),
@@ -92,7 +92,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// Begins an array like [`Writer::array`], but writes nil for an empty one, as Go does.
+    /// Like [`Writer::array`], but writes nil for an empty array, as Go does.
     pub fn array_or_nil(&mut self, values: usize) {
         match values {
             0 => self.nil(),
@@ -100,7 +100,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// An address as 4 or 16 octets.
+    /// Writes an address as 4 or 16 bytes.
     pub fn ip(&mut self, address: IpAddr) {
         match address {
             IpAddr::V4(address) => self.octets(&address.octets()),
@@ -108,7 +108,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// A whole number that is not negative, in the shortest form.
+    /// Writes an unsigned integer in its shortest form.
     pub fn unsigned(&mut self, number: impl Into<u64>) {
         let number = number.into();
         match (
@@ -124,7 +124,7 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// A whole number, in the shortest form; one that is not negative is written as unsigned.
+    /// Writes an integer in its shortest form. A non-negative one is written as unsigned.
     pub fn signed(&mut self, number: i64) {
         if let Ok(number) = u64::try_from(number) {
             return self.unsigned(number);
@@ -142,27 +142,28 @@ impl<'b> Writer<'b> {
         }
     }
 
-    /// A truth value.
+    /// Writes a boolean.
     pub fn boolean(&mut self, value: bool) {
         self.out.push(if value { 0xc3 } else { 0xc2 });
     }
 
-    /// A number with a fraction.
+    /// Writes a 64-bit float.
     pub fn float(&mut self, number: f64) {
         self.marked(0xcb, &number.to_be_bytes());
     }
 
-    /// Nothing.
+    /// Writes nil.
     pub fn nil(&mut self) {
         self.out.push(0xc0);
     }
 
-    /// A value that is written already.
+    /// Appends an already encoded value.
     #[inline]
     pub fn raw(&mut self, value: &[u8]) {
         self.out.extend_from_slice(value);
     }
 
+    /// Writes the old dialect's single type for strings and binary data.
     fn family(&mut self, octets: &[u8]) {
         match u16::try_from(octets.len()) {
             Ok(count @ 0..=31) => self.out.push(0xa0 | low(count)),
@@ -178,7 +179,7 @@ impl<'b> Writer<'b> {
     }
 }
 
-/// The count of a short form, which has room for five bits at most.
+/// Returns the count for a fix-size header, which has at most five bits for it.
 fn low(count: u16) -> u8 {
     count.to_be_bytes()[1]
 }

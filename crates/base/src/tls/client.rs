@@ -1,5 +1,5 @@
-//! TLS as a client: which authorities are trusted, which certificate is shown, and which name the
-//! other side must prove.
+//! The TLS client: which CAs it trusts, which certificate it presents, and which server name it
+//! verifies.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,25 +15,25 @@ use super::credentials::{self, Identity};
 use super::error::{TlsError, in_plain_words};
 use super::trust::{Trust, system_authorities};
 
-/// TLS settings of a command. The default trusts the system's authorities, checks everything and
-/// presents no certificate.
+/// TLS settings of a command. The default trusts the system CAs, verifies the server and presents
+/// no certificate.
 #[derive(Clone, Debug, Default)]
 pub struct TlsSettings {
-    /// PEM file of the authorities to trust, instead of the system's.
+    /// PEM file of the CAs to trust instead of the system's.
     pub ca_file: Option<PathBuf>,
-    /// Directory of such files, all of which are read; not together with `ca_file`.
+    /// Directory of CA files, all of which are read. Excludes `ca_file`.
     pub ca_path: Option<PathBuf>,
     /// PEM file of the certificate (and its chain) to present.
     pub client_cert: Option<PathBuf>,
     /// PEM file of that certificate's key.
     pub client_key: Option<PathBuf>,
-    /// Name that the other side must prove. Default: the host that is connected to.
+    /// Server name to verify. Default: the host that is connected to.
     pub server_name: Option<String>,
     /// Accept any certificate. The connection is encrypted, but the server is not authenticated.
     pub skip_verify: bool,
 }
 
-/// Opens TLS on connections that stand already. Clones share their configuration.
+/// Starts TLS on established connections. Clones share their configuration.
 #[derive(Clone, derive_more::Debug)]
 pub struct TlsClient {
     #[debug(skip)]
@@ -42,7 +42,7 @@ pub struct TlsClient {
 }
 
 impl TlsClient {
-    /// Reads the files that `settings` names. Blocks on them.
+    /// Reads the files that `settings` names, with blocking I/O.
     ///
     /// # Errors
     /// [`TlsError`].
@@ -59,10 +59,10 @@ impl TlsClient {
         })
     }
 
-    /// Opens TLS on `stream`, which leads to `host`.
+    /// Performs the TLS handshake on `stream`, which is connected to `host`.
     ///
     /// # Errors
-    /// The other side does not prove its name, refuses this side, or does not speak TLS.
+    /// The server fails verification, rejects this client, or does not speak TLS.
     pub async fn connect<S>(&self, host: &str, stream: S) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -80,7 +80,7 @@ fn name(text: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(text.to_owned()).map_err(|_| TlsError::ServerName(text.to_owned()))
 }
 
-/// Reads the authorities that the settings name, else the system's.
+/// Loads the configured CAs, or else the system's.
 fn authorities(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
     let both = "either a file or a directory of authorities, not both";
     match (settings.ca_file.as_deref(), settings.ca_path.as_deref()) {
@@ -90,7 +90,7 @@ fn authorities(settings: &TlsSettings) -> Result<RootCertStore, TlsError> {
     }
 }
 
-/// Reads the client certificate and its key, if there are any.
+/// Loads the client certificate and its key, if configured.
 fn identity(settings: &TlsSettings) -> Result<Option<Identity<'_>>, TlsError> {
     match (&settings.client_cert, &settings.client_key) {
         (None, None) => Ok(None),

@@ -1,5 +1,4 @@
-//! Certificates, keys and authorities in PEM files: read and checked the same way for every side of
-//! every TLS connection.
+//! Loads and validates certificates, keys and CAs from PEM files, for all TLS clients and servers.
 
 use std::fmt::Display;
 use std::io;
@@ -9,7 +8,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Why files cannot be used. Nothing was sent.
+/// A credentials file cannot be used. Nothing was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
     /// A file or directory cannot be read, or is not PEM.
@@ -17,20 +16,20 @@ pub enum CredentialsError {
     File {
         /// The expected content, as in `key`.
         kind: &'static str,
-        /// From where.
+        /// The file or directory.
         path: PathBuf,
         /// What is wrong.
         reason: String,
     },
-    /// There is nothing of the kind in it.
+    /// The file or directory has none of the expected content.
     #[error("no {kind} in {}", path.display())]
     Empty {
         /// The expected content, as in `key`.
         kind: &'static str,
-        /// From where.
+        /// The file or directory.
         path: PathBuf,
     },
-    /// The key is another certificate's.
+    /// The key does not match the certificate.
     #[error("key {} does not belong to certificate {}", key.display(), certificate.display())]
     Mismatch {
         /// File of the certificate.
@@ -54,9 +53,9 @@ pub enum CredentialsError {
 pub struct Identity<'a> {
     certificate: &'a Path,
     key: &'a Path,
-    /// The certificate, and those that lead from it to an authority.
+    /// The certificate and its intermediates.
     chain: Vec<CertificateDer<'static>>,
-    /// Key of the certificate.
+    /// The certificate's private key.
     secret: PrivateKeyDer<'static>,
 }
 
@@ -77,7 +76,7 @@ impl<'a> Identity<'a> {
         })
     }
 
-    /// Hands chain and key to rustls by `take`, and names the files if they are refused.
+    /// Passes the chain and key to rustls through `install`, and names the files in any error.
     pub(super) fn present<T>(
         self,
         take: impl FnOnce(
@@ -98,7 +97,7 @@ impl<'a> Identity<'a> {
     }
 }
 
-/// Reads the authorities in `file`, else those in the files of `directory`.
+/// Loads the CAs from `file`, or else from all files in `directory`.
 ///
 /// # Errors
 /// [`CredentialsError`].
@@ -120,7 +119,7 @@ pub(crate) fn authorities(
     Ok(store)
 }
 
-/// The files of a directory of authorities, in name order; at least one.
+/// Lists the files of a CA directory in name order. An empty directory is an error.
 fn files_of(directory: &Path) -> Result<Vec<PathBuf>, CredentialsError> {
     let kind = "directory of authorities";
     let failed = |error: io::Error| unreadable(kind, directory, error);

@@ -1,50 +1,49 @@
-//! Errors of TLS settings and of handshakes.
+//! TLS configuration and handshake errors.
 
 use std::io;
 
 use super::credentials::CredentialsError;
 
-/// Why settings cannot be used. Nothing was sent.
+/// The TLS settings are invalid. Nothing was sent.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be used.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
-    /// Two settings exclude each other, or one lacks the other.
+    /// Two settings conflict, or one requires the other.
     #[error("{0}")]
     Combination(&'static str),
-    /// One setting lacks another.
+    /// A setting requires another one.
     #[error("{setting} needs {lacking}")]
     Lacking {
-        /// The setting that asks for more.
+        /// The setting that has the requirement.
         setting: &'static str,
         /// What is missing, and why.
         lacking: &'static str,
     },
-    /// The system has no authorities to trust.
+    /// The system has no trusted CAs.
     #[error("no authorities to trust on this system ({0}): name a file of them")]
     NoAuthorities(String),
-    /// A name that no certificate can carry.
+    /// The server name is not valid in a certificate.
     #[error("server name {0:?} is neither a host name nor an IP address")]
     ServerName(String),
-    /// A name of servers that no certificate can carry.
+    /// The cluster's server name is not valid in a certificate.
     #[error("server name {0:?} is no host name")]
     ClusterName(String),
-    /// The authorities cannot be used to check anything.
+    /// No verifier can be built from the CAs.
     #[error("authorities: {0}")]
     Authorities(#[from] rustls::server::VerifierBuilderError),
-    /// The library refuses the protocol versions.
+    /// rustls rejects the protocol versions.
     #[error("protocol versions: {0}")]
     Versions(rustls::Error),
 }
 
-/// Rewords a failed handshake for operators.
+/// Rewords a handshake error for operators.
 pub fn in_plain_words(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), refusal(error))
 }
 
-/// Words a TLS failure as rustls does, except for verdicts that only its authors
-/// understand.
+/// Returns the rustls message, except for certificate errors whose wording is cryptic.
 fn refusal(error: &io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     let Some(rustls::Error::InvalidCertificate(verdict)) = inner else {
@@ -54,7 +53,7 @@ fn refusal(error: &io::Error) -> String {
         rustls::CertificateError::UnknownIssuer => {
             "certificate is signed by an authority that is not trusted here".to_owned()
         }
-        // An authority's certificate where another is due: mostly one that signs itself.
+        // A CA certificate was used as an end-entity certificate; usually it is self-signed.
         rustls::CertificateError::Other(other)
             if other.to_string().contains("CaUsedAsEndEntity") =>
         {

@@ -1,7 +1,7 @@
-//! Certificates, and both sides of TLS.
+//! Certificates, and TLS for clients and servers.
 //!
-//! `credentials` reads PEM files, and `trust` decides which servers a client accepts. `cluster` is TLS
-//! on port 8300; `client` is that of the command line.
+//! `credentials` reads PEM files, and `trust` decides which servers a client accepts. `cluster` is
+//! TLS on port 8300; `client` is TLS for the command line.
 
 mod client;
 mod cluster;

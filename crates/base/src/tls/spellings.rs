@@ -1,16 +1,16 @@
-//! Consul has two spellings for each key of TLS: at the top of a file, and in the sections of `tls`.
+//! TLS configuration keys. Consul accepts each at the top level and in the sections of `tls`.
 //!
-//! Both may be there, as in files for agents of several releases, if they say the same.
+//! Both forms may be present if they agree, as in files shared by agents of several releases.
 
 use std::path::PathBuf;
 
 use crate::document::keys::Key;
 use crate::document::{Fields, FromField, Node};
 
-/// The sections of `tls` that steer the agent RPC; the first one wins.
+/// The sections of `tls` that apply to the agent RPC. The first one wins.
 const SECTIONS: [&str; 2] = ["tls.internal_rpc", "tls.defaults"];
 
-/// Declares a key in both spellings.
+/// Declares a key in both forms.
 pub(super) fn setting<T: FromField + PartialEq + 'static>(name: &'static str) -> Key<T> {
     Key::new(name, move |source| {
         let top = source.fields.get(name);
@@ -18,7 +18,7 @@ pub(super) fn setting<T: FromField + PartialEq + 'static>(name: &'static str) ->
     })
 }
 
-/// Declares `verify_incoming`, which either of two keys at the top asks for.
+/// Declares `verify_incoming`, which either of two top-level keys enables.
 pub(super) fn verify_incoming() -> Key<bool> {
     Key::new("verify_incoming|verify_incoming_rpc", |source| {
         let rpc_only: Option<bool> = source.fields.get("verify_incoming_rpc");
@@ -48,7 +48,7 @@ fn from_sections<T: FromField + PartialEq>(
     found.or(top)
 }
 
-/// Gives the key by which a configuration sets `name`.
+/// Returns the form of the key `name` that the configuration uses.
 pub fn spelling(tree: &Node, name: &str) -> String {
     let keys = SECTIONS.map(|section| format!("{section}.{name}"));
     let mut keys = keys.into_iter().chain([format!("{name}_rpc")]);
@@ -56,7 +56,7 @@ pub fn spelling(tree: &Node, name: &str) -> String {
     written.unwrap_or_else(|| name.to_owned())
 }
 
-/// Presents a missing path as the empty text.
+/// Presents a path, or an empty string if it is unset.
 #[expect(clippy::ref_option, reason = "a presenter takes its field")]
 pub(super) fn path(path: &Option<PathBuf>) -> serde_json::Value {
     path.clone().unwrap_or_default().to_string_lossy().into()

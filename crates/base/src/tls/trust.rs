@@ -12,18 +12,19 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use super::credentials::Identity;
 use super::error::TlsError;
 
-/// The certificates that a client accepts. The server must always hold the certificate's key.
+/// Which server certificates a client accepts. The server must always hold the certificate's key.
 pub enum Trust {
-    /// Those of these authorities that name the server.
+    /// Certificates from these CAs that match the server name.
     Named(Arc<RootCertStore>),
-    /// Those of these authorities. A cluster's certificates often name none of its addresses.
+    /// Certificates from these CAs, with any name. A cluster's certificates often name none of its
+    /// addresses.
     AnyName(Arc<RootCertStore>),
-    /// All: the connection is encrypted, but the server is unknown (`tls_skip_verify`).
+    /// Any certificate: the connection is encrypted but not authenticated (`tls_skip_verify`).
     AnyCertificate,
 }
 
 impl Trust {
-    /// Configures a client that presents `identity`, if there is one.
+    /// Builds a client configuration that presents `identity`, if given.
     pub fn client(self, identity: Option<Identity<'_>>) -> Result<ClientConfig, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let algorithms = provider.signature_verification_algorithms;
@@ -52,11 +53,11 @@ impl Trust {
     }
 }
 
-/// Reads the authorities that the system trusts; `SSL_CERT_FILE` and `SSL_CERT_DIR` name others.
+/// Loads the system's trusted CAs. `SSL_CERT_FILE` and `SSL_CERT_DIR` override their location.
 pub fn system_authorities() -> Result<RootCertStore, TlsError> {
     let found = rustls_native_certs::load_native_certs();
     let mut store = RootCertStore::empty();
-    // Some systems carry authorities that rustls cannot read; the others count.
+    // Some systems have CA certificates that rustls cannot parse; skip those.
     store.add_parsable_certificates(found.certs);
     if store.is_empty() {
         let reasons: Vec<_> = found.errors.iter().map(ToString::to_string).collect();
@@ -65,7 +66,8 @@ pub fn system_authorities() -> Result<RootCertStore, TlsError> {
     Ok(store)
 }
 
-/// Verifies signatures, and with `authorities` the chain and its dates, but never the name.
+/// Verifies signatures and, given `authorities`, the chain and its validity dates, but never the
+/// name.
 #[derive(Debug)]
 struct NamelessVerifier {
     authorities: Option<Arc<RootCertStore>>,

@@ -1,9 +1,9 @@
-//! The slots that one worker has met, so that a name asked again costs one atomic load.
+//! A per-worker cache of catalog slots, so that a repeated query costs one atomic load.
 //!
-//! Names that do not exist are never kept, so that no flood of them pushes out those that do.
+//! Nonexistent names are never cached, so a flood of them cannot evict real ones.
 //!
-//! **Invariant**: at most 65,536 slots. A slot whose view is gone is dropped when it is met, or
-//! when its place is wanted.
+//! **Invariant**: the cache holds at most 65,536 slots. A slot whose view is gone is dropped when
+//! it is next looked up, or when its position is needed.
 
 use std::sync::Arc;
 
@@ -11,17 +11,17 @@ use arc_swap::Guard;
 
 use herald_store::catalog::index::Slot;
 
-/// Slots that share one place of the table; the table is a power of two of such places.
+/// Entries per set. The table is set-associative, and the number of sets is a power of two.
 const WAYS: usize = 4;
-/// Slots of the first table.
+/// Initial size of the table.
 const SLOTS_MIN: usize = 64;
-/// Slots of the largest table.
+/// Maximum size of the table.
 const SLOTS_MAX: usize = 65_536;
 
-/// A view that stays what it is while it is held.
+/// A view that does not change while it is held.
 pub(crate) type View<V> = Guard<Option<Arc<V>>>;
 
-/// A slot and what belongs to its name.
+/// A cached slot with the key and TTL of its name.
 #[derive(Debug)]
 struct Entry<V> {
     hash: u64,
@@ -30,7 +30,7 @@ struct Entry<V> {
     ttl: u32,
 }
 
-/// Slots by name in ASCII lower case. Takes no memory until the first name is met.
+/// Slots by ASCII-lowercased name. Allocates nothing until the first insert.
 #[derive(Debug)]
 pub(crate) struct Cache<V> {
     entries: Vec<Option<Entry<V>>>,
@@ -39,7 +39,7 @@ pub(crate) struct Cache<V> {
 }
 
 impl<V> Cache<V> {
-    /// An empty cache. The seed keeps outsiders from choosing names that share a place.
+    /// Creates an empty cache. The seed keeps attackers from choosing names that collide.
     pub(crate) fn new(seed: u64) -> Self {
         Self {
             entries: Vec::new(),
@@ -48,13 +48,13 @@ impl<V> Cache<V> {
         }
     }
 
-    /// Forgets everything.
+    /// Removes all entries and frees the table.
     pub(crate) fn clear(&mut self) {
         self.entries = Vec::new();
     }
 
-    /// The view of `key` and its TTL, by way of `find` where no slot is kept. `None` if there is no
-    /// such name.
+    /// Returns the view and TTL for `key`, calling `find` on a cache miss. Returns `None` if there
+    /// is no such name.
     pub(crate) fn view(
         &mut self,
         key: &[u8],
@@ -71,7 +71,7 @@ impl<V> Cache<V> {
                     entry.slot.mark_used();
                     return Some((view, entry.ttl));
                 }
-                // The name went; it may be back, with a new slot.
+                // The name was removed. It may have been registered again with a new slot.
                 *place = None;
                 break;
             }
@@ -114,6 +114,7 @@ impl<V> Cache<V> {
                 self.grow();
                 continue;
             }
+            // The table is at its maximum size and the set is full: evict round-robin.
             self.victim = (self.victim + 1) % WAYS;
             if let Some(place) = self.entries.get_mut(start + self.victim) {
                 *place = Some(entry);
@@ -130,7 +131,8 @@ impl<V> Cache<V> {
         for entry in smaller.into_iter().flatten() {
             let start = self.start(entry.hash);
             let ways = self.entries.get_mut(start..start + WAYS);
-            // Entries that shared a place spread over four; one that finds none is met again.
+            // Each old set spreads over four new ones. An entry that does not fit is reloaded on
+            // its next use.
             if let Some(place) = ways.into_iter().flatten().find(|place| place.is_none()) {
                 *place = Some(entry);
             }

@@ -1,6 +1,6 @@
-//! Answers that come from another datacenter: its own names, and local names that fail over.
+//! Answers from a remote datacenter: its own names, and local names that fail over to it.
 //!
-//! The code for local names does the work, with that datacenter's views and settings.
+//! The code for local names does the work, using that datacenter's views and settings.
 
 use std::time::Duration;
 
@@ -15,18 +15,18 @@ use crate::upstream::foreign::{Lookup, Site, Sites};
 use crate::upstream::{ForeignName, Leader, LookupMiss, UpstreamFacts};
 use crate::wire::edns::Code;
 
-/// What the views of one datacenter come to.
+/// The result of trying one datacenter's views.
 enum Attempt {
-    /// The answer, or the word that the slow path must go on.
+    /// The answer, or [`Reply::Slow`] if the slow path must continue.
     Reply(Reply),
     /// The service has no eligible instance there.
     Empty,
-    /// The name is not in the views, and the datacenter does not answer.
+    /// The name is not in the views, and the datacenter does not respond.
     Unreachable,
 }
 
 impl Exchange<'_> {
-    /// Answers a name that has the label of another datacenter.
+    /// Answers a name that carries the label of another datacenter.
     pub(super) fn answer_elsewhere(
         &self,
         tools: &mut Tools,
@@ -41,8 +41,8 @@ impl Exchange<'_> {
         let site = match sites.find(label, self.settings, needs_views && self.known.is_some()) {
             Lookup::Site(site) => Some(site),
             Lookup::Unfollowed => None,
-            // `web.consul` is most likely a step of a search list. SERVFAIL would end the search, and a
-            // timeout delay it, so the last known list decides while no server answers.
+            // `web.consul` most likely comes from a search list. SERVFAIL would end the search and
+            // a timeout would delay it, so rely on the last known list while no server responds.
             Lookup::Unknown | Lookup::Unlisted
                 if subject == Subject::Empty && tools.datacenters.listing_failed() =>
             {
@@ -65,7 +65,8 @@ impl Exchange<'_> {
         }
     }
 
-    /// Answers a name whose datacenter is not in the list: NXDOMAIN, once the list can be trusted.
+    /// Answers a name whose datacenter is not in the list. That is NXDOMAIN, once the list is known
+    /// to be current.
     #[cold]
     fn answer_unknown(&self, tools: &mut Tools, buffer: &mut [u8], zone: &Zone) -> Reply {
         let is_sure = if tools.datacenters.is_partial() {
@@ -88,8 +89,8 @@ impl Exchange<'_> {
         Reply::Slow
     }
 
-    /// Answers a prepared query of this or the `named` datacenter. Its names are those of the datacenter
-    /// that has the instances.
+    /// Answers a prepared query of this datacenter or the `named` one. Generated names use the
+    /// datacenter that has the instances.
     #[cold]
     pub(super) fn answer_query(
         &self,
@@ -115,7 +116,8 @@ impl Exchange<'_> {
         Exchange { settings, ..*self }.answer_here(tools, buffer, settings.same_zone(zone), subject)
     }
 
-    /// Has the next datacenter answer, if the name was passed on. Old views count only after all fresh ones.
+    /// Tries the failover datacenters in order, if the name was deferred. Stale views are used only
+    /// after all fresh ones.
     #[cold]
     pub(super) fn fail_over(
         &self,
@@ -157,6 +159,7 @@ impl Exchange<'_> {
                 Attempt::Unreachable => is_unknown = true,
             }
         }
+        // An unreachable datacenter may have instances, so a negative answer could be wrong.
         if is_unknown {
             return self.fail(tools, buffer, zone, Code::NoReachableAuthority);
         }
@@ -164,7 +167,7 @@ impl Exchange<'_> {
         self.answer_here(tools, buffer, zone, subject)
     }
 
-    /// Answers from the views of `site`. What the answer lacks, and what is counted of it, goes to `tools`.
+    /// Answers from the views of `remote`. Misses and the flags for metrics are copied to `state`.
     #[inline]
     fn attempt(
         &self,
@@ -180,7 +183,7 @@ impl Exchange<'_> {
             tools: there,
         } = site;
         let known = self.known.map(|known| known.of(&followed.datacenter));
-        // Its views are of no use without its leader, and their SERVFAIL would end the failover.
+        // Its views are unusable without its leader, and their SERVFAIL would end the failover.
         if is_failover && !settings.allow_stale && known.is_some_and(|it| it.leader == Leader::Lost)
         {
             return Attempt::Unreachable;
@@ -226,7 +229,8 @@ impl Exchange<'_> {
         }
     }
 
-    /// Answers SERVFAIL. What exists there is not known: NXDOMAIN would be a lie that resolvers keep.
+    /// Answers SERVFAIL. Whether the name exists is unknown, and resolvers would cache a false
+    /// NXDOMAIN.
     fn fail(&self, tools: &mut Tools, buffer: &mut [u8], zone: &Zone, code: Code) -> Reply {
         self.conclude(
             tools,

@@ -1,4 +1,5 @@
-//! Picks the queries that the recursors answer or `aliases` completes, and those of secondary name servers.
+//! Picks out the queries for the recursors, the answers that `aliases` completes, and the requests
+//! of secondary name servers.
 
 use super::Exchange;
 use crate::answer::tools::{OpenAlias, Tools};
@@ -22,8 +23,8 @@ pub(super) fn deny_recursion(buffer: &mut [u8], reply: Reply) {
 }
 
 impl Exchange<'_> {
-    /// Whether this server transfers the zone that is asked for. It answers SOA as any agent does until a
-    /// leader has published the zone.
+    /// Returns whether this server is the primary for the queried zone. Until a leader has
+    /// published the zone, SOA queries are answered as on any other agent.
     #[cold]
     pub(super) fn is_for_primary(&self, tools: &Tools, home: Home<'_>) -> bool {
         let zone = self.settings.primary();
@@ -35,13 +36,14 @@ impl Exchange<'_> {
             && (self.query.qtype != rtype::SOA || is_published())
     }
 
-    /// Whether there are recursors, and this client may use them.
+    /// Returns whether there are recursors and this client may use them.
     #[inline]
     pub(super) fn may_recurse(&self) -> bool {
         self.settings.recurses_for(self.received.source.ip())
     }
 
-    /// Leaves a name that herald does not have to the recursors, if the client may use any.
+    /// Forwards an external name to the recursors, or answers REFUSED if the client may not use
+    /// them.
     pub(super) fn forward(&self, buffer: &mut [u8]) -> Reply {
         if self.may_recurse() {
             return Reply::Forward;
@@ -49,7 +51,7 @@ impl Exchange<'_> {
         self.refuse(buffer, Rcode::Refused)
     }
 
-    /// Leaves an answer that ends in an alias to the slow path, if that can resolve the `target`.
+    /// Passes an answer that ends in an alias to the slow path, if `target` can be resolved there.
     #[cold]
     pub(super) fn hand_over_alias(&self, buffer: &[u8], reply: Reply, target: OpenAlias) -> Reply {
         let (Reply::Send(octets), [_, _, flags, code, ..]) = (reply, buffer) else {

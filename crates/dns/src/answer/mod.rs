@@ -1,10 +1,11 @@
-//! Answers queries in place from the catalog's views: which RCODE, which flags, which part of
-//! herald.
+//! Answers queries in place from the catalog's views. This module routes each query, and sets the
+//! RCODE and flags.
 //!
-//! `question` decodes, `subject` reads the name, `service`, `node`, `zone` and `reverse` say which
-//! records there are, `encode` writes them over the query. Nothing here locks, allocates (once the
-//! names asked are known) or waits. `elsewhere` has another datacenter's views answer, and `handover`
-//! picks the queries for the recursors, for the alias follower and for the zone's primary.
+//! `question` decodes the query and `query_name` parses its name. `service`, `node`, `zone` and
+//! `reverse` decide which records there are, and `encode` writes them over the query. Nothing here
+//! locks or waits, and nothing allocates once the queried names are cached. `remote` answers from
+//! another datacenter's views. `dispatch` picks out the queries for the recursors, the alias
+//! resolver and the zone's primary.
 //!
 //! **Invariant**: an accepted query always gets a reply.
 
@@ -47,32 +48,32 @@ use crate::wire::question::{
     CLASS_ANY, CLASS_IN, HEADER_OCTETS, Packet, Query, QuestionBuffers, decode,
 };
 
-/// Time without word from a leader after which answers are marked as stale.
+/// Time without leader contact after which answers are marked as stale.
 const STALE_AFTER: Duration = Duration::from_secs(5);
 
-/// Most instances that a worker looks at for one answer; what takes more goes to the slow path, so
-/// that no name holds up the others. In microseconds, about a twentieth of this.
+/// Maximum number of instances that a worker scans for one answer, at about 20 per microsecond.
+/// Longer scans go to the slow path, so that no name delays the others.
 const SCAN_MAX: usize = 512;
 
-/// The state that all responders of one agent share. Clones are cheap.
+/// The state shared by all responders of one agent. Clones are cheap.
 #[derive(Clone, Debug)]
 pub struct Sources {
     /// The catalog.
     pub catalog: Reader,
-    /// The other datacenters.
+    /// The remote datacenters.
     pub datacenters: Datacenters,
-    /// The choices in force; a reload stores new ones.
+    /// The current settings, replaced on reload.
     pub settings: Arc<ArcSwap<Settings>>,
-    /// How far the catalog may lag behind.
+    /// How far the catalog may lag behind the leader.
     pub freshness: Arc<Freshness>,
-    /// Records left out because no message can carry them (`dns_unencodable`).
+    /// Counts records omitted because they cannot be encoded (`dns_unencodable`).
     pub unencodable: Counter,
-    /// Which services the log has told of; `None` where answers are not for clients.
+    /// Rate-limits log lines about partial answers. `None` if the answers are not for clients.
     pub reminders: Option<Arc<Reminders>>,
 }
 
-/// Answers the queries of one worker or connection. Cheap to make; owns what it needs to answer
-/// without lock or allocation: the slots it has met, a random generator, scratch space.
+/// Answers the queries of one worker or connection. It is cheap to create, and owns what it needs
+/// to answer without locking or allocating: cached slots, a random generator and scratch space.
 #[derive(Debug)]
 pub struct Responder {
     newest: arc_swap::Cache<Arc<ArcSwap<Settings>>, Arc<Settings>>,
@@ -85,7 +86,7 @@ pub struct Responder {
 }
 
 impl Responder {
-    /// A responder that has met no name yet.
+    /// Creates a responder with empty caches.
     pub fn new(sources: Sources) -> Self {
         let settings = sources.settings.load_full();
         let sites = Sites::new(sources.datacenters.clone(), sources.unencodable.clone());
@@ -102,13 +103,13 @@ impl Responder {
         }
     }
 
-    /// Gives the datacenter that has answered the last query in place of this one.
+    /// Returns the datacenter that answered the last query instead of this one.
     pub(super) fn failed_over(&self) -> Option<&Datacenter> {
         self.tools.failed_over.as_ref()
     }
 
-    /// `known` is what the slow path has learned; `None` on a worker, which leaves to that path what
-    /// memory lacks or what takes too long.
+    /// Answers one query. `results` is what the slow path has fetched. It is `None` on a worker,
+    /// which defers cache misses and expensive lookups to the slow path.
     fn respond(
         &mut self,
         received: &ReceivedQuery,
@@ -116,7 +117,7 @@ impl Responder {
         known: Option<&UpstreamFacts>,
     ) -> Reply {
         if !Arc::ptr_eq(self.newest.load(), &self.settings) {
-            // TTLs are kept beside the slots.
+            // The caches hold TTLs from the old settings, so drop them.
             self.settings = Arc::clone(self.newest.load());
             self.tools.services.clear();
             self.sites.clear();
@@ -199,7 +200,7 @@ fn refusal(rcode: Rcode) -> Conclusion {
     }
 }
 
-/// One well-formed query on its way to an answer.
+/// A well-formed query that is being answered.
 struct Exchange<'a> {
     settings: &'a Settings,
     freshness: &'a Freshness,
@@ -207,9 +208,9 @@ struct Exchange<'a> {
     edns: Option<&'a Edns>,
     query: Query,
     received: &'a ReceivedQuery,
-    /// Most octets of the reply.
+    /// Maximum size of the reply.
     octets_max: usize,
-    /// The upstream's replies on the slow path; `None` on a worker.
+    /// The upstream results on the slow path, or `None` on a worker.
     known: Option<&'a UpstreamFacts>,
 }
 
@@ -239,21 +240,21 @@ impl Exchange<'_> {
         }
     }
 
-    /// The reply, unless it was made without something that memory may lack.
+    /// Returns `reply`, unless it was built while a name it depends on was missing from memory.
     fn complete(&self, tools: &mut Tools, buffer: &mut [u8], reply: Reply) -> Reply {
         let lacks_name = matches!(tools.lack, Some(LookupMiss::Name { .. }));
-        // Before there is a catalog, what is answered here does without one.
+        // Answers given before the catalog is loaded do not depend on it.
         if !self.freshness.is_loaded() || !(lacks_name || tools.torn) {
             return reply;
         }
-        // The reply has overwritten the query, which the slow path or the failure needs again.
+        // Restore the query, which the reply overwrote: the slow path or the SERVFAIL needs it.
         let query = buffer.iter_mut().zip(&tools.query);
         query.for_each(|(place, octet)| *place = *octet);
         let is_final = self.known.is_some_and(|known| known.alone) || !lacks_name;
         if !is_final {
             return Reply::Slow;
         }
-        // It stays unknown whether the name exists: SERVFAIL, never NXDOMAIN.
+        // Whether the name exists is still unknown, so answer SERVFAIL, never NXDOMAIN.
         (tools.lack, tools.stale) = (None, false);
         let mut message = self.message(buffer, self.settings.primary());
         let verdict = Verdict::failed(Code::NotReady);
@@ -265,7 +266,7 @@ impl Exchange<'_> {
         Reply::Send(message.finish(refusal(rcode), self.edns, &[]))
     }
 
-    /// Decides which datacenter answers a name of the catalog.
+    /// Answers a catalog name from the right datacenter.
     fn answer_catalog(
         &self,
         tools: &mut Tools,
@@ -291,7 +292,7 @@ impl Exchange<'_> {
         }
     }
 
-    /// Answers from the catalog of `tools`.
+    /// Answers from the catalog in `state`.
     fn answer_here(
         &self,
         tools: &mut Tools,
@@ -300,10 +301,11 @@ impl Exchange<'_> {
         subject: Subject,
     ) -> Reply {
         let zone_label = self.name.labels() - zone.labels;
+        // An `addr` name carries its own answer, so staleness does not affect it.
         let is_static = matches!(subject, Subject::Address(_));
         let mut age = Duration::ZERO;
         let verdict = match self.staleness(tools, is_static) {
-            // The slow path waits for a first state.
+            // The slow path waits for the initial state.
             Staleness::NotReady if subject.needs_catalog() && self.known.is_none() => {
                 return Reply::Slow;
             }
@@ -318,6 +320,7 @@ impl Exchange<'_> {
                 message.reuse_question(self.name, zone_label);
                 return match self.answer_subject(tools, &mut message, subject) {
                     Some(verdict) if matches!(subject, Subject::Query { .. }) => {
+                        // The result may depend on the client's subnet, so scope the answer to it.
                         let edns = self.edns.copied().map(Edns::scoped);
                         let edns = edns.as_ref();
                         Exchange { edns, ..*self }.conclude(tools, &mut message, verdict, age)
@@ -373,7 +376,7 @@ impl Exchange<'_> {
             Staleness::Unusable(verdict) => (Some(verdict), Duration::ZERO),
             Staleness::Usable(age) => (None, age),
         };
-        // Names are made below the primary zone, which the question does not end in.
+        // Generated names go under the primary zone, since the query name is not in a catalog zone.
         let mut message = self.message(buffer, self.settings.primary());
         let verdict = match verdict {
             Some(verdict) => Some(verdict),
@@ -402,7 +405,7 @@ impl Exchange<'_> {
             settings: self.settings,
             qtype: self.query.qtype,
             client,
-            // A client that announces a size, however small, expects as many records as fit.
+            // A client that advertises a size, however small, expects as many records as fit.
             answers_max: if client == Client::Plain {
                 self.settings.udp_answer_limit
             } else {
@@ -418,6 +421,7 @@ impl Exchange<'_> {
         Message::new(buffer, self.settings, zone, end, octets_max, self.edns)
     }
 
+    /// Writes the header and extended errors for `outcome`, and returns the finished reply.
     fn conclude(
         &self,
         tools: &mut Tools,
@@ -455,8 +459,8 @@ impl Exchange<'_> {
         Reply::Send(octets)
     }
 
-    /// Decides whether memory is new enough. On a client agent with stale data, it makes `tools` use
-    /// only names that a server has confirmed for this query.
+    /// Decides whether memory is fresh enough to answer from. On a client agent with stale data, it
+    /// restricts `state` to the names that a server has confirmed for this query.
     fn staleness(&self, tools: &mut Tools, is_static: bool) -> Staleness {
         if !self.freshness.is_loaded() {
             return Staleness::NotReady;
@@ -486,14 +490,14 @@ impl Exchange<'_> {
     }
 }
 
-/// Whether this server's memory may be answered from.
+/// Whether this server's memory is fresh enough to answer from.
 enum Staleness {
-    /// There is nothing in it yet.
+    /// No state is loaded yet.
     NotReady,
-    /// It may; it is this old.
+    /// Memory is usable, and has this age.
     Usable(Duration),
-    /// The leader is to be asked first, off the hot path.
+    /// The slow path must catch up with the leader first.
     AskLeader,
-    /// It may not.
+    /// Memory is too stale, and the query fails with this outcome.
     Unusable(Verdict),
 }

@@ -1,5 +1,5 @@
-//! Reports answers that leave instances out: it tells the client in an extended error where
-//! it fits, the operator in the log.
+//! Reports answers that omit instances: to the client in an extended error if it fits, and to the
+//! operator in the log.
 
 use herald_types::ServiceName;
 
@@ -7,37 +7,38 @@ use super::instances::lookup::ServiceMatch;
 use super::instances::select::Kind;
 use super::tools::{Client, Context, Portion, Tools};
 
-/// Octets that an extended error with the shortest portion takes.
+/// Size of the shortest extended error that reports a partial answer.
 const ERROR_OCTETS_MIN: usize = 6 + "1 of 2 instances".len();
 
-/// A limit that leaves instances out of an answer.
+/// A limit that can cause instances to be omitted from an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limit {
     /// `dns_config.a_record_limit`.
     Addresses,
     /// `dns_config.udp_answer_limit`.
     Answers,
-    /// The octets of a message.
+    /// The message size.
     Octets,
 }
 
-/// Where an answer was cut off.
+/// Where and why an answer was cut short.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cut {
-    /// The records that were asked for.
+    /// The kind of record that was queried.
     pub(crate) kind: Kind,
-    /// Instances that are in the answer.
+    /// Number of instances in the answer.
     pub(crate) answered: usize,
-    /// The limit that left out the others.
+    /// The limit that excluded the rest.
     pub(crate) limit: Limit,
-    /// Octets that the message has left.
+    /// Bytes still available in the message.
     pub(crate) room: usize,
 }
 
-/// Notes that an answer leaves instances out, and tells of it where that is due.
+/// Records that an answer omits instances, and reports it to the client and the log where
+/// appropriate.
 pub(crate) fn note(context: &Context<'_>, tools: &mut Tools, found: &ServiceMatch<'_>, cut: Cut) {
     tools.is_partial = true;
-    // With TC, clients know and can ask over TCP.
+    // With TC set, the client knows and can retry over TCP.
     let is_told = context.settings.enable_truncate
         && cut.limit != Limit::Addresses
         && context.client != Client::Tcp;
@@ -67,7 +68,7 @@ fn tell(client: Client, service: &ServiceName, portion: Portion, limit: Limit) {
         (Limit::Octets, _) => "dns_config.enable_truncate",
     };
     let line = format!("{client} see {portion} of {service}: {key}");
-    // A worker never waits: the log may be a pipe that is full.
+    // Log from another thread: the log may be a full pipe, and a worker must never block.
     let write = move || tracing::info!("{line}");
     drop(
         std::thread::Builder::new()

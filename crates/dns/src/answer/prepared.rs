@@ -1,4 +1,5 @@
-//! Names of prepared queries: the slow path has a server run the query, and answers in its order.
+//! Answers prepared query names. The slow path executes the query on a server, and the answer keeps
+//! the result's order.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -20,14 +21,15 @@ use crate::wire::name::{DottedName, Name};
 /// A question for a prepared query.
 pub(crate) struct QueryQuestion<'a> {
     pub(crate) name: &'a Name,
-    /// Labels before the keyword.
+    /// Number of labels before the keyword.
     pub(crate) labels: usize,
     /// The address that `_ip` stands for.
     pub(crate) client: IpAddr,
     pub(crate) known: &'a UpstreamFacts,
 }
 
-/// Answers the name of a query. `None`, with nothing written, until the upstream has run the query.
+/// Answers a prepared query name. Returns `None`, having written nothing, until the upstream has
+/// executed the query.
 #[cold]
 #[inline(never)]
 pub(crate) fn answer(
@@ -57,7 +59,7 @@ pub(crate) fn answer(
     }
     let selected = known.query.as_ref().filter(|it| !it.views.is_empty());
     let Some((selected, service)) = selected.and_then(|it| Some((it, it.service.clone()?))) else {
-        // `_tcp.query` stands above names that may exist (RFC 8020).
+        // `_tcp.query` is the parent of names that may exist (RFC 8020).
         let is_parent = labels == 1 && name.label(0).starts_with(b"_");
         let rcode = if is_parent {
             Rcode::NoError
@@ -84,7 +86,8 @@ pub(crate) fn answer(
     Some(zone::conclude(context, message, name, labels, truncated))
 }
 
-/// Reads the name of a query: the labels joined with dots, or the first of `_name._protocol` (RFC 2782).
+/// Extracts a prepared query's name: the labels joined with dots, or the `name` of
+/// `_name._protocol` (RFC 2782).
 pub(crate) fn query_name(name: &Name, labels: usize) -> Option<String> {
     let mut dotted = DottedName::default();
     let joined = str::from_utf8(dotted.join(name.wire(0, labels))?).ok()?;
@@ -95,7 +98,7 @@ pub(crate) fn query_name(name: &Name, labels: usize) -> Option<String> {
     Some(rfc2782.map_or(joined, |(query, _)| query).to_owned())
 }
 
-/// Gives the TTL of a query's records in seconds: its own, else that of its service.
+/// Returns the TTL of a prepared query's records in seconds: its own, or else that of its service.
 pub(crate) fn ttl(settings: &Settings, selected: &QueryInstances) -> u32 {
     match (selected.ttl, &selected.service) {
         (Some(ttl), _) => ttl.as_secs().min(TTL_SECONDS_MAX).try_into().unwrap_or(0),

@@ -1,6 +1,6 @@
-//! Limits the log lines about partial answers to one an hour for each service.
+//! Limits log lines about partial answers to one per hour for each service.
 //!
-//! **Invariant**: a worker looks at what others have told only now and then, and never waits.
+//! **Invariant**: a worker consults the shared table only occasionally, and never blocks.
 
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
@@ -11,34 +11,35 @@ use std::time::Duration;
 use herald_base::clock;
 use herald_types::ServiceName;
 
-/// Time between two lines of the log about one service.
+/// Minimum time between two log lines about one service.
 const PAUSE: Duration = Duration::from_secs(3600);
 
-/// Services that are told of within one pause, at most.
+/// Maximum number of services logged per interval.
 const PLACES: usize = 1024;
 
-/// Places that one service may have.
+/// Number of table entries that a service can hash to.
 const WAYS: usize = 4;
 
-/// A worker checks one in this many partial answers for a log line that is due.
+/// A worker checks whether a log line is due for one in this many partial answers.
 const LOOK_EVERY: u32 = 64;
 
-/// The first partial answers of a worker, all of which it checks.
+/// Number of initial partial answers for which a worker always checks.
 const FIRST_LOOKS: u32 = 1024;
 
-/// Which services the log has told of in the last hour, for all workers of an agent.
+/// The services whose partial answers were logged in the last hour, shared by all workers of an
+/// agent.
 #[derive(Debug, smart_default::SmartDefault)]
 pub struct Reminders {
     #[default(clock::monotonic())]
     started: std::time::Instant,
-    /// Half a hash of the service's name, and the second after the start at which it was told of,
-    /// counted from 1.
+    /// Each entry packs half the hash of a service name with the time it was logged, in seconds
+    /// since `started`, counted from 1.
     #[default((0..PLACES).map(|_| AtomicU64::new(0)).collect())]
     told: Box<[AtomicU64]>,
 }
 
 impl Reminders {
-    /// Whether a service is to be told of now. If so, it counts as told.
+    /// Returns whether a line about `service` is due, and if so records it as logged.
     fn is_due(&self, service: &ServiceName, since_start: Duration) -> bool {
         let mut hasher = DefaultHasher::new();
         service.hash(&mut hasher);
@@ -61,6 +62,7 @@ impl Reminders {
                 return false;
             }
         }
+        // If another worker claims the entry first, this one does not log.
         free.is_some_and(|(place, told)| {
             let taken = place.compare_exchange(told, entry, Ordering::Relaxed, Ordering::Relaxed);
             taken.is_ok()
@@ -68,11 +70,11 @@ impl Reminders {
     }
 }
 
-/// Rations a worker's looks at [`Reminders`]: each costs as much as a small answer.
+/// Throttles a worker's checks of [`Reminders`], each of which costs as much as a small answer.
 #[derive(Debug)]
 pub(crate) struct Teller {
     reminders: Option<Arc<Reminders>>,
-    /// Grows by 1 with each partial answer; a look takes [`LOOK_EVERY`].
+    /// Grows by 1 with each partial answer. A check costs [`LOOK_EVERY`].
     credit: u32,
 }
 

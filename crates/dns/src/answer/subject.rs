@@ -1,4 +1,4 @@
-//! What a name below `domain` denotes, by its form alone. The catalog is not asked here.
+//! Parses a name below `domain` by its syntax alone, without consulting the catalog.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,64 +8,65 @@ use crate::wire::name::Name;
 /// The label that may follow a datacenter's name, as in Consul since 1.11.
 const DATACENTER: &[u8] = b"dc";
 
-/// The thing that a name denotes. Numbers of labels count from the start of the name.
+/// What a query name refers to. Label counts are from the start of the name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
     /// The zone itself.
     Apex,
-    /// `ns.<zone>`, which SOA names.
+    /// `ns.<zone>`, the name server in the SOA record.
     NameServer,
-    /// A name without records above names that have some (RFC 8020: it exists).
+    /// A name that has no records, but exists because names below it do (RFC 8020).
     Empty,
-    /// No name of any form.
+    /// A name that matches no known form.
     Missing,
     /// `<hex>.addr`.
     Address(IpAddr),
-    /// `<node>.node`: the first labels, joined with dots.
+    /// `<node>.node`. The node name is the leading labels, joined with dots.
     Node {
-        /// How many.
+        /// Number of labels before the keyword.
         labels: usize,
     },
-    /// `[<tag>.]<service>.service`, `_<service>._<tag>.service` (RFC 2782), and what `lookup` has besides.
+    /// `[<tag>.]<service>.service`, `_<service>._<tag>.service` (RFC 2782), and the other forms
+    /// that `lookup` accepts.
     Service {
-        /// Labels before the keyword.
+        /// Number of labels before the keyword.
         labels: usize,
-        /// The keyword was left out, as in `_web._tcp.consul`: only SRV records are there.
+        /// The keyword was omitted, as in `_web._tcp.consul`, so only SRV records exist.
         implied: bool,
     },
     /// `<name or id>.query` and `_<name>._<protocol>.query`: a prepared query.
     Query {
-        /// Labels before the keyword.
+        /// Number of labels before the keyword.
         labels: usize,
     },
 }
 
-/// Words that say what the labels before them mean.
+/// A label that determines the meaning of the labels before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Keyword {
     Service,
     Node,
     Address,
     Query,
-    /// A form that herald does not have: nothing exists below it.
+    /// A form that herald does not support. No names exist below it.
     Unbuilt,
-    /// A label that starts with `_` stands for itself and `service` after it.
+    /// A label that starts with `_`, which implies a following `service`.
     Implied,
 }
 
-/// The datacenter that the labels after the keyword name.
+/// The datacenter named by the labels after the keyword.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// None: it is this one, and the name of a service may fail over.
+    /// No datacenter is named. The local one is used, and a service may fail over.
     Unnamed,
     Here,
-    /// Another one, which may not exist. [`datacenter_label`] finds its label.
+    /// Another datacenter, which may not exist. [`datacenter_label`] returns its label.
     Elsewhere,
 }
 
 impl Subject {
-    /// Reads `name`, whose labels from `zone_label` on are a zone of the catalog. Also tells the
-    /// datacenter in which to look.
+    /// Parses `name`, whose labels from `zone_label` on are a catalog zone. Also returns the
+    /// datacenter to look in.
     pub(crate) fn of(name: &Name, zone_label: usize, settings: &Settings) -> (Self, Place) {
         let (first, subject) = match last_keyword(name, zone_label) {
             None => return without_keyword(name, zone_label, settings),
@@ -94,7 +95,7 @@ impl Subject {
         subject.placed(name, first, zone_label, settings)
     }
 
-    /// Reads the labels from `first` to the zone: none, `<datacenter>` or `<datacenter>.dc`.
+    /// Parses the labels between `first` and the zone: none, `<datacenter>` or `<datacenter>.dc`.
     #[inline]
     fn placed(
         self,
@@ -116,8 +117,8 @@ impl Subject {
         }
     }
 
-    /// Whether what is answered comes from the catalog. The zone itself does not: its SOA is always
-    /// known.
+    /// Returns whether the answer comes from the catalog. That of the apex does not, since its SOA
+    /// is always known.
     pub(crate) fn needs_catalog(&self) -> bool {
         match self {
             Self::NameServer | Self::Node { .. } | Self::Service { .. } | Self::Query { .. } => {
@@ -128,23 +129,23 @@ impl Subject {
     }
 }
 
-/// Why a name has no form, for people.
+/// Why a name matches no known form, for `explain`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flaw {
-    /// The labels after the keyword name no known datacenter.
+    /// The labels after the keyword are not a known datacenter.
     Datacenter,
-    /// `connect`, `ingress` and `virtual` do not exist here.
+    /// `connect`, `ingress` and `virtual` are not supported.
     Unbuilt,
-    /// The label before `addr` is no address.
+    /// The label before `addr` is not an address.
     Address,
-    /// The zone stands in the name twice.
+    /// The zone appears twice in the name.
     Doubled,
-    /// No label says what kind of name it is.
+    /// The name contains no keyword.
     NoKeyword,
 }
 
 impl Flaw {
-    /// Why `name` is [`Subject::Missing`], or is of an unknown datacenter.
+    /// Determines why `name` is [`Subject::Missing`] or has an unknown datacenter.
     pub(crate) fn of(name: &Name, zone_label: usize, settings: &Settings) -> Self {
         let Some((label, keyword)) = last_keyword(name, zone_label) else {
             return if settings.is_doubled(name, zone_label) {
@@ -165,17 +166,17 @@ impl Flaw {
     }
 }
 
-/// Returns the label that names the datacenter, for a name that is [`Place::Elsewhere`].
+/// Returns the datacenter label of a name that is [`Place::Elsewhere`].
 pub(crate) fn datacenter_label(name: &Name, zone_label: usize) -> &[u8] {
     let last = name.label(zone_label.saturating_sub(1));
     match zone_label.checked_sub(2).map(|label| name.label(label)) {
-        // Directly behind a keyword, `dc` is a datacenter of that name.
+        // Directly after a keyword, `dc` is the name of a datacenter.
         Some(before) if last == DATACENTER && keyword(before).is_none() => before,
         _ => last,
     }
 }
 
-/// The last label before the zone that is a keyword.
+/// Finds the last keyword before the zone.
 fn last_keyword(name: &Name, zone_label: usize) -> Option<(usize, Keyword)> {
     let mut labels = (0..zone_label).rev();
     labels.find_map(|label| Some((label, keyword(name.label(label))?)))
@@ -193,8 +194,9 @@ fn keyword(label: &[u8]) -> Option<Keyword> {
     }
 }
 
-/// Only the parents of other names exist. The rest must be NXDOMAIN: resolvers with a search list
-/// ask for `web.consul`, and musl ends its search at an empty NOERROR.
+/// Classifies a name without a keyword. Only the parents of other names exist. The rest must be
+/// NXDOMAIN: resolvers with a search list query `web.consul`, and musl ends its search at an empty
+/// NOERROR.
 fn without_keyword(name: &Name, zone_label: usize, settings: &Settings) -> (Subject, Place) {
     let subject = match zone_label {
         0 => Subject::Apex,
@@ -207,7 +209,7 @@ fn without_keyword(name: &Name, zone_label: usize, settings: &Settings) -> (Subj
     (subject, Place::Unnamed)
 }
 
-/// `<hex>.addr.<anything>`: what follows `addr` is ignored.
+/// Parses `<hex>.addr.<anything>`, ignoring what follows `addr`.
 fn address(name: &Name, labels: usize, zone_label: usize, settings: &Settings) -> Subject {
     if labels + 1 < zone_label && settings.is_doubled(name, zone_label) {
         return Subject::Missing;
@@ -218,9 +220,10 @@ fn address(name: &Name, labels: usize, zone_label: usize, settings: &Settings) -
     }
 }
 
-/// 8 digits are an IPv4 address, 32 an IPv6 one.
+/// Parses 8 hex digits as an IPv4 address, or 32 as an IPv6 address.
 pub(crate) fn hexadecimal(label: &[u8]) -> Option<IpAddr> {
     let text = std::str::from_utf8(label).ok()?;
+    // `from_str_radix` alone would accept a leading `+`.
     if !text.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return None;
     }
@@ -241,7 +244,7 @@ mod tests {
     use crate::config::options::Options;
     use crate::wire::name::wire_from_text;
 
-    /// Gives the subject where no other datacenter is known.
+    /// Parses `text` as if no other datacenter were known.
     fn subject(text: &str) -> Subject {
         match placed(text) {
             (_, Place::Elsewhere) => Subject::Missing,

@@ -1,8 +1,8 @@
-//! The state that the writers of records share: a worker's caches and scratch space ([`Tools`]), the
-//! facts of one query ([`Context`]) and its outcome ([`Verdict`]).
+//! The state shared by the record writers: a worker's caches and scratch space ([`Tools`]), the
+//! parameters of one query ([`Context`]), and its result ([`Verdict`]).
 //!
-//! **Invariant**: on a client agent, every name that is looked up and not in memory is noted, so
-//! that `answer` asks a server before it calls the name missing.
+//! **Invariant**: on a client agent, every lookup that misses in memory is recorded, so that
+//! `answer` asks a server before it reports the name as missing.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -29,7 +29,7 @@ use crate::wire::edns::Code;
 use crate::wire::encode::{Rcode, rtype};
 use crate::wire::name::{DottedName, Name};
 
-/// A worker's caches and scratch space, and its notes about the query in hand.
+/// A worker's caches and scratch space, and the state of its current query.
 #[derive(Debug)]
 pub(crate) struct Tools {
     pub(crate) catalog: Reader,
@@ -39,39 +39,39 @@ pub(crate) struct Tools {
     pub(crate) scratch: Scratch,
     pub(crate) glue: Vec<Glue>,
     pub(crate) dotted: DottedName,
-    /// The name being followed in a chain of aliases.
+    /// The name being followed in an alias chain.
     pub(crate) inner: Name,
-    /// The target that the answer ends in, if the chain is unfinished.
+    /// The kind of target that the answer ends in, if the chain is unfinished.
     pub(crate) open_alias: Option<OpenAlias>,
-    /// Why no instance of the service asked is eligible.
+    /// Why no instance of the queried service is eligible.
     pub(crate) reasons: Reasons,
     /// Whether the answer is marked as stale.
     pub(crate) stale: bool,
-    /// Whether the answer leaves instances out.
+    /// Whether the answer omits instances.
     pub(crate) is_partial: bool,
-    /// How much of them it has, where the client can be told.
+    /// How many instances it contains, if that can be reported to the client.
     pub(crate) portion: Option<Portion>,
     pub(crate) teller: Teller,
     unencodable: Counter,
     pub(crate) memory: Memory,
-    /// Names that servers have told of for this query.
+    /// The names that servers have resolved for this query.
     known: Vec<(ViewKey, Presence)>,
-    /// The first thing that the upstream must be asked for.
+    /// The first thing that must be fetched from the upstream.
     pub(crate) lack: Option<LookupMiss>,
-    /// A name that a server has confirmed left memory during this query.
+    /// Whether a name that a server confirmed was evicted from memory during this query.
     pub(crate) torn: bool,
-    /// The query, where it may be needed again.
+    /// A copy of the query, in case it is needed after the answer has overwritten it.
     pub(crate) query: Vec<u8>,
-    /// Names that a partial catalog lacks because they do not exist.
+    /// Names that are missing from a partial catalog because they do not exist.
     pub(crate) absent: Option<Absent>,
-    /// Tells which names fail over.
+    /// Determines which names fail over.
     pub(crate) datacenters: Datacenters,
     pub(crate) when_empty: WhenEmpty,
-    /// The datacenter that has answered in place of this one.
+    /// The datacenter that answered instead of this one.
     pub(crate) failed_over: Option<Datacenter>,
 }
 
-/// The kind of name that a worker has not followed an alias to.
+/// The kind of alias target that a worker could not resolve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenAlias {
     /// A name in one of herald's zones.
@@ -80,58 +80,59 @@ pub(crate) enum OpenAlias {
     Outside,
 }
 
-/// What becomes of the name of a service without eligible instances.
+/// What to do when a service has no eligible instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum WhenEmpty {
-    /// The answer says that there are none.
+    /// Send a negative answer.
     #[default]
     Deny,
-    /// It is passed on if it has a failover.
+    /// Defer to other datacenters, if the service has a failover.
     FailOver,
-    /// It is passed on: this datacenter is one of a failover.
+    /// Defer to the next datacenter: this one is itself a failover target.
     PassOn,
-    /// It was passed on, to these datacenters if it had a failover.
+    /// The query was deferred, to these datacenters if the service has a failover.
     Passed(Option<Failover>),
 }
 
-/// How complete the catalog in memory is.
+/// How complete the in-memory catalog is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Memory {
-    /// It has everything that exists.
+    /// It holds everything that exists.
     Whole,
-    /// It has what was asked for before.
+    /// It holds only the names that were queried before.
     Partial,
-    /// It does not count for names that are not in [`Tools::known`].
+    /// It is too stale, except for the names in [`Tools::known`].
     Outdated,
 }
 
-/// The settings and limits under which the records for one query are written.
+/// The settings and limits that apply to one query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) qtype: u16,
     pub(crate) client: Client,
-    /// Most answers of a service: `udp_answer_limit` for a client that has not said what it takes.
+    /// Maximum number of answer records for a service: `udp_answer_limit` for a UDP client without
+    /// EDNS.
     pub(crate) answers_max: usize,
-    /// Most instances to look at one by one: those of names with several tags.
+    /// Maximum number of instances to scan, which names with several tags require.
     pub(crate) scan_max: usize,
 }
 
-/// A client's transport and the answer size that it announced.
+/// A client's transport and advertised answer size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Client {
-    /// It asks over TCP.
+    /// TCP.
     #[display("clients over TCP")]
     Tcp,
-    /// It asks over UDP without an OPT record.
+    /// UDP without an OPT record.
     #[display("clients without EDNS")]
     Plain,
-    /// It asks over UDP and takes this many octets.
+    /// UDP with this EDNS size.
     #[display("clients that announce {_0} octets")]
     Edns(u16),
 }
 
-/// How much of a service an answer has.
+/// How many of a service's instances an answer contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{answered} of {instances} instances")]
 pub(crate) struct Portion {
@@ -139,33 +140,33 @@ pub(crate) struct Portion {
     pub(crate) instances: usize,
 }
 
-/// An SRV record's target, noted for the additional section.
+/// The target of an SRV record, saved for the additional section.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Glue {
     pub(crate) target: Place,
-    /// The addresses there, IPv4 first. None where the target leads to another name.
+    /// The target's addresses, IPv4 first. Both are `None` if the target leads to another name.
     pub(crate) addresses: [Option<IpAddr>; 2],
     /// The instance's position in its subset.
     pub(crate) position: usize,
-    /// Where the view of its node is in memory, which tells nodes apart.
+    /// The memory address of its node's view, which serves as the node's identity.
     pub(crate) node: usize,
     /// Whether the target is the name of that node.
     pub(crate) is_node: bool,
-    /// Whether that node has metadata to be told.
+    /// Whether that node has metadata to send.
     pub(crate) has_txt: bool,
 }
 
-/// How a query ends.
+/// The result of answering a query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Verdict {
     pub(crate) rcode: Rcode,
     pub(crate) truncated: bool,
-    /// The text of [`Code::Other`] are [`Tools::reasons`].
+    /// The extended error. The text of [`Code::Other`] comes from [`Tools::reasons`].
     pub(crate) error: Option<Code>,
 }
 
 impl Verdict {
-    /// NOERROR with what was written.
+    /// Returns NOERROR for the records that were written.
     pub(crate) fn answered(truncated: bool) -> Self {
         Self {
             rcode: Rcode::NoError,
@@ -184,7 +185,7 @@ impl Verdict {
 }
 
 impl Tools {
-    /// Tools that have met no name yet.
+    /// Creates the state with empty caches.
     pub(crate) fn new(
         catalog: Reader,
         unencodable: Counter,
@@ -223,8 +224,8 @@ impl Tools {
         }
     }
 
-    /// A service by its name in lower case, with its TTL. A label with a dot in it (`a\.b`) names
-    /// none: dots separate tags.
+    /// Looks up a service and its TTL by lowercased name. A label that contains a dot (`a\.b`)
+    /// never matches, because dots separate tags.
     pub(crate) fn service(
         &mut self,
         folded: &[u8],
@@ -249,7 +250,7 @@ impl Tools {
         found
     }
 
-    /// A node by its name in lower case.
+    /// Looks up a node by lowercased name.
     pub(crate) fn node(&mut self, folded: &[u8]) -> Option<View<NodeView>> {
         if self.memory == Memory::Outdated
             && !is_known(&self.known, |wanted| is_node(wanted, folded))
@@ -265,7 +266,8 @@ impl Tools {
         found.map(|(view, _)| view)
     }
 
-    /// The node whose name are the labels of `wire`.
+    /// Looks up the node named by the labels in `wire`. The error is `true` if the name is a suffix
+    /// of a node name.
     pub(crate) fn node_of_labels(&mut self, wire: &[u8]) -> Result<View<NodeView>, bool> {
         let dns = self.catalog.dns();
         let folded = self.dotted.join(wire).ok_or(false)?;
@@ -287,7 +289,7 @@ impl Tools {
         Err(is_suffix)
     }
 
-    /// The node or service that has an address.
+    /// Returns the node or service that owns an address.
     pub(crate) fn owner_of(&mut self, ip: IpAddr) -> Option<AddressOwner> {
         let known = is_known(&self.known, |wanted| *wanted == ViewKey::Address(ip));
         if self.memory == Memory::Outdated && !known {
@@ -301,14 +303,14 @@ impl Tools {
         owner
     }
 
-    /// Whether some instance has a tag. Always true with a partial catalog, since a name that
-    /// may exist must not be called missing.
+    /// Returns whether any instance has this tag. Always true with a partial catalog, since a name
+    /// that may exist must not be reported as missing.
     pub(crate) fn is_tag(&self, folded: &[u8]) -> bool {
         self.memory != Memory::Whole || self.catalog.dns().is_tag(folded)
     }
 
-    /// Notes a name that a partial catalog does not have. `None` is an invalid name, which cannot
-    /// exist.
+    /// Records a name that is missing from a partial catalog. `None` stands for an invalid name,
+    /// which cannot exist.
     #[cold]
     fn miss(&mut self, wanted: Option<ViewKey>) {
         let Some(wanted) = wanted else { return };
@@ -328,10 +330,12 @@ impl Tools {
         }
     }
 
-    /// Whether another datacenter is to answer for a service that has no eligible instance here.
+    /// Defers a service without eligible instances to another datacenter, if possible. Returns
+    /// whether it did.
     #[cold]
     pub(crate) fn passes_on(&mut self, service: &[u8]) -> bool {
         let failover = match self.when_empty {
+            // The service may still have instances here that the upstream has yet to supply.
             _ if self.lack.is_some() => return false,
             WhenEmpty::Deny | WhenEmpty::Passed(_) => return false,
             WhenEmpty::PassOn => None,
@@ -344,7 +348,7 @@ impl Tools {
         true
     }
 
-    /// Resets the notes for a new query; `known` holds the upstream's replies for it.
+    /// Resets the per-query state. `known` holds the upstream results for the new query.
     pub(crate) fn begin(&mut self, query: &[u8], known: Option<&UpstreamFacts>) {
         self.lack = None;
         self.torn = false;
@@ -363,7 +367,7 @@ impl Tools {
         }
     }
 
-    /// Counts a record that no message can carry.
+    /// Counts a record that cannot be encoded.
     pub(crate) fn count_unencodable(&self) {
         self.unencodable.inc();
     }
@@ -385,7 +389,7 @@ fn is_node(wanted: &ViewKey, folded: &[u8]) -> bool {
     matches!(wanted, ViewKey::Node(name) if name.as_str().as_bytes() == folded)
 }
 
-/// Whether a question of this type asks for this address.
+/// Returns whether a query of type `qtype` is answered by `ip`.
 pub(crate) fn fits_type(qtype: u16, ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(_) => matches!(qtype, rtype::A | rtype::ANY),

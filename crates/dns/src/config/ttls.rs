@@ -1,4 +1,4 @@
-//! Finds the TTL of a service in `dns_config.service_ttl`.
+//! Looks up the TTL of a service in `dns_config.service_ttl`.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(crate) struct TtlEntry<'a> {
 }
 
 impl ServiceTtls {
-    /// Reads TTLs by name, or by a prefix that ends in `*`.
+    /// Builds the table from TTLs keyed by name, or by a prefix that ends in `*`.
     pub(crate) fn new(configured: &BTreeMap<String, u32>) -> Self {
         let (mut exact, mut prefixes) = (BTreeMap::new(), Vec::<(Box<[u8]>, _)>::new());
         for (key, ttl) in configured {
@@ -36,12 +36,12 @@ impl ServiceTtls {
         Self { exact, prefixes }
     }
 
-    /// Gives the TTL of the service with this name in lower case.
+    /// Returns the TTL of the service with this lowercased name.
     pub(crate) fn of(&self, folded: &[u8]) -> u32 {
         self.entry(folded).map_or(0, |entry| entry.ttl)
     }
 
-    /// Finds the entry that the service's TTL comes from.
+    /// Returns the entry that determines the service's TTL.
     pub(crate) fn entry(&self, folded: &[u8]) -> Option<TtlEntry<'_>> {
         let entry = |key, is_prefix, ttl| TtlEntry {
             key,

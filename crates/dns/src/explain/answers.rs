@@ -1,5 +1,5 @@
-//! What three kinds of client are answered right now: the question is put to the code that answers
-//! queries, along the way that a query would take.
+//! Finds the current answers for three kinds of client, by sending the question down the same path
+//! as a real query.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -23,20 +23,20 @@ use crate::upstream::UpstreamFacts;
 use crate::wire::encode::rtype;
 use crate::wire::question::CLASS_IN;
 
-/// Octets that most clients with EDNS offer room for.
+/// The EDNS size that most clients advertise.
 const EDNS_OCTETS: u16 = 1232;
-/// Where the question comes from, which bounds the answers over UDP.
+/// The source address of the simulated queries, which determines the UDP size limit.
 pub(super) const ASKER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-/// Longest wait for the upstream.
+/// Maximum wait for the upstream.
 pub(super) const ASK: Duration = Duration::from_secs(1);
-/// The client whose records are shown.
+/// Index of the client whose records are shown.
 const SHOWN: usize = 1;
 
 /// A kind of client.
 struct Client {
     name: &'static str,
     transport: Transport,
-    /// Octets that it offers room for.
+    /// The EDNS size that it advertises.
     edns: Option<u16>,
 }
 
@@ -58,14 +58,15 @@ const CLIENTS: [Client; 3] = [
     },
 ];
 
-/// Asks as each kind of client would. Also gives the datacenter that answers in place of this one.
+/// Queries as each kind of client. Also returns the datacenter that answered instead of this one,
+/// if any.
 pub(super) async fn ask_all(
     sources: &Sources,
     help: &Help,
     question: &Question,
 ) -> (Vec<Vec<u8>>, Option<Datacenter>) {
     let mut responder = Responder::new(sources.clone());
-    // The targets of aliases get other responders, so that this one tells of the name itself.
+    // Alias targets use other responders, so that this one reports on the queried name itself.
     let sources = sources.clone();
     let targets = Desks::new(Arc::new(move || Responder::new(sources.clone())));
     let mut replies = Vec::with_capacity(CLIENTS.len());
@@ -75,7 +76,8 @@ pub(super) async fn ask_all(
     (replies, responder.failed_over().cloned())
 }
 
-/// From the worker to the slow path, as a query goes; empty where that would be SERVFAIL.
+/// Answers as a worker and the slow path would. Returns an empty message where they would send
+/// SERVFAIL.
 async fn ask(
     responder: &mut Responder,
     targets: &Desks<Responder>,
@@ -112,7 +114,7 @@ async fn ask(
             let answer = help.complete(targets, step, &message, &received).await;
             answer.unwrap_or_default()
         }
-        // Only the SOA record is shown: an explanation must not hand out the zone.
+        // Show only the SOA record, because an explanation must not leak the zone.
         Reply::Transfer if question.qtype() == rtype::SOA => help
             .transfer(&message, &received)
             .await
@@ -124,7 +126,7 @@ async fn ask(
     }
 }
 
-/// A query as stub resolvers send it, with RD.
+/// Encodes a query as a stub resolver would, with RD set.
 fn query(question: &Question, edns: Option<u16>) -> Vec<u8> {
     let additional = u8::from(edns.is_some());
     let mut query = vec![0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, additional];
@@ -140,8 +142,8 @@ fn query(question: &Question, edns: Option<u16>) -> Vec<u8> {
     query
 }
 
-/// Reads the replies. `possible` are the records that an answer without limits has, where that is
-/// known; else it is what TCP carries.
+/// Summarizes the replies. `possible` is the number of records in an answer without limits, if
+/// known. Otherwise the TCP answer stands in for it.
 pub(super) fn describe(
     replies: &[Vec<u8>],
     settings: &Settings,
@@ -154,7 +156,7 @@ pub(super) fn describe(
     let possible = possible.or(most).unwrap_or(0);
     let answers = izip!(&CLIENTS, replies, &messages).map(|(client, reply, message)| {
         let Some(message) = message else {
-            // The slow path fails a query that nothing answers.
+            // The slow path sends SERVFAIL for a query that nothing answers.
             return ClientAnswer {
                 client: client.name.to_owned(),
                 status: "SERVFAIL".to_owned(),
@@ -183,7 +185,7 @@ fn error_text(code: u16, text: &str) -> String {
     }
 }
 
-/// Which limit left out records of the answer section.
+/// Describes the limit that caused answer records to be omitted, if any.
 fn limit(
     client: &Client,
     settings: &Settings,

@@ -1,4 +1,4 @@
-//! Explains answers that come from another datacenter.
+//! Explains answers that come from a remote datacenter.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::config::settings::Home;
 use crate::wire::encode::Rcode;
 use crate::wire::name::Name;
 
-/// Reads a name of the catalog, and gives the label that may name a datacenter.
+/// Parses a catalog name, and also returns the label that may name a datacenter.
 fn read<'n>(sources: &Sources, name: &'n Name) -> Option<(Subject, Place, &'n [u8])> {
     let settings = sources.settings.load();
     let Home::Catalog(zone) = settings.home(name) else {
@@ -25,7 +25,8 @@ fn read<'n>(sources: &Sources, name: &'n Name) -> Option<(Subject, Place, &'n [u
     Some((subject, place, datacenter_label(name, zone_label)))
 }
 
-/// Gives the sources of the other datacenter that the `replies` came from, if they did.
+/// Returns the sources of the remote datacenter that `replies` came from, or `None` if they are
+/// local.
 pub(super) fn sources(
     sources: &Sources,
     name: &Name,
@@ -60,7 +61,7 @@ pub(super) fn sources(
     Some(sources)
 }
 
-/// Says where the name fails over to, if it does.
+/// Describes where the name fails over to, if it has a failover.
 pub(super) fn failover(
     sources: &Sources,
     name: &Name,

@@ -1,7 +1,7 @@
-//! Why each instance of a service is in the answer or not.
+//! Explains why each instance of a service is included in the answer or excluded from it.
 //!
-//! Eligibility is asked of the catalog, which makes the views that DNS answers from; the rest
-//! follows the fields of those views.
+//! Eligibility comes from the catalog, which builds the views that DNS answers from. Everything
+//! else is derived from the fields of those views.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -17,13 +17,13 @@ use super::{CheckReport, INSTANCES_MAX, InstanceReport, Instances, cut, dotted};
 use crate::config::settings::Settings;
 use crate::wire::encode::rtype;
 
-/// Most checks that are named for one instance.
+/// Maximum number of checks listed for one instance.
 const CHECKS_MAX: usize = 8;
 
-/// Why a node is doubted.
+/// The reason shown for a node that is marked unreachable.
 const UNREACHED: &str = "the servers cannot reach the agent of its node";
 
-/// A question for the instances of a service.
+/// A question about the instances of a service.
 pub(super) struct ServiceQuestion<'a> {
     pub(super) denoted: &'a NamedService,
     pub(super) settings: &'a Settings,
@@ -40,8 +40,8 @@ pub(super) fn record_count(instances: &Instances) -> usize {
     }
 }
 
-/// Goes through all instances of the service; `None` if there is none of that name. Keeps what is
-/// shown and one entry for each record, however many instances there are.
+/// Reports on all instances of the service, or returns `None` if it does not exist. Memory use is
+/// limited to the listed instances and one entry per distinct record.
 pub(super) fn report(state: &Catalog, asked: &ServiceQuestion<'_>) -> Option<Instances> {
     let name: ServiceName = asked.denoted.name.parse().ok()?;
     let service = state.service(&name)?;
@@ -54,7 +54,7 @@ pub(super) fn report(state: &Catalog, asked: &ServiceQuestion<'_>) -> Option<Ins
     };
     let eligible = || candidates().filter_map(|it| asked.consider(it.node, it.instance).ok());
     let has_addresses = eligible().any(|view| view.family() != Family::Host);
-    // A doubted instance is answered only if there is no other.
+    // An instance on an unreachable node is included only if there is no other.
     let has_trusted = eligible().any(|it| !it.doubted && asked.record(&it, has_addresses).is_ok());
     let mut drawn: HashMap<Record, Candidate<'_>> = HashMap::new();
     let mut instances = Instances {
@@ -93,7 +93,7 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Describes the record of an included instance, with its warnings and doubts.
+    /// Describes the record of an included instance, with any warnings and unreachable mark.
     fn praise(self, view: &InstanceView, record: &Record) -> String {
         let mut parts = vec![match record {
             Record::Service { .. } => format!("{record} weight {}", view.weight),
@@ -133,14 +133,15 @@ impl Candidate<'_> {
     }
 }
 
-/// The identity of a record, by which duplicates are found.
+/// The identity of a record, used to detect duplicates.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 enum Record {
     Address(IpAddr),
     /// In lower case.
     #[display("CNAME {_0}")]
     Alias(String),
-    /// Of two instances with the same target and port, either may be drawn, whatever its weight.
+    /// Of two instances with the same target and port, either may be selected, whatever their
+    /// weights.
     #[display("{target} port {port}")]
     Service {
         /// In lower case.
@@ -150,7 +151,8 @@ enum Record {
 }
 
 impl ServiceQuestion<'_> {
-    /// The view of an instance that the name denotes and that may be answered, or why not.
+    /// Returns the view of an instance if it matches the name and is eligible, or else the reason
+    /// why not.
     fn consider(&self, node: &NodeEntry, instance: &Instance) -> Result<Arc<InstanceView>, String> {
         let lacks = |tag: &&String| !instance.service.has_tag(tag);
         if let Some(missing) = self.denoted.tags.iter().find(lacks) {
@@ -174,7 +176,8 @@ impl ServiceQuestion<'_> {
         Ok(view)
     }
 
-    /// The record that an eligible instance gives to the type asked, or why none.
+    /// Returns the record that an eligible instance produces for the query type, or the reason why
+    /// it has none.
     fn record(&self, view: &InstanceView, has_addresses: bool) -> Result<Record, String> {
         let asked = &self.type_text;
         if self.qtype == rtype::SRV {
@@ -224,7 +227,7 @@ fn service_record(view: &InstanceView) -> Record {
     }
 }
 
-/// The checks with this status, those of the node first.
+/// Lists the checks that have this status, node checks first.
 fn complaints(node: &NodeEntry, instance: &Instance, status: Status) -> String {
     let bad = |entry: &&Arc<CheckEntry>| entry.check.status == status;
     let text = |what: &str, entry: &CheckEntry| {
@@ -244,7 +247,7 @@ fn complaints(node: &NodeEntry, instance: &Instance, status: Status) -> String {
     named.join(", ")
 }
 
-/// Says whether the node or the instance is in maintenance, and why.
+/// Describes whether the node or the instance is in maintenance, and why.
 fn maintenance(node: &NodeEntry, instance: &Instance) -> String {
     let checks = node.node_checks().chain(&instance.checks);
     let mut entries = checks

@@ -1,12 +1,13 @@
-//! Why a question gets the answer that it gets: for operators, over HTTP and on the command line.
+//! Explains to operators why a question gets its answer, over HTTP and on the command line.
 //!
-//! The answers are those of the code that answers queries, asked as three kinds of client would
-//! (`answers`); what the name denotes comes from the same readers of names (`rule`); why each
-//! instance is in or out comes from the catalog's state and from the views that DNS is made of
-//! (`instances`). Off the hot path: it allocates, and a service's instances are all looked at.
+//! `answers` runs the question through the real answering code, as three kinds of client. `rule`
+//! determines what the name refers to, using the same name parsers. `instances` derives from the
+//! catalog's state and views why each instance is included or excluded. This is not on the hot
+//! path: it allocates, and scans all instances of a service.
 //!
-//! **Invariant**: nothing here is decided a second time where the answering code can be asked. A
-//! change of the catalog between the parts shows as a difference between them, never as a failure.
+//! **Invariant**: no decision is reimplemented here if the answering code can be asked for it. A
+//! catalog change during an explanation shows up as an inconsistency between its parts, never as a
+//! failure.
 
 mod answers;
 mod elsewhere;
@@ -29,21 +30,21 @@ pub use herald_client::explanation::{
     CheckReport, ClientAnswer, Explanation, InstanceReport, Instances, Records, Ttl,
 };
 
-/// Most instances that are listed one by one.
+/// Maximum number of instances that are listed individually.
 pub const INSTANCES_MAX: usize = 1_000;
 
-/// Longest text about one instance, in characters.
+/// Maximum length of a string about one instance, in characters.
 const CHARACTERS_MAX: usize = 512;
 
-/// Why names get SERVFAIL before there is a catalog.
+/// The note that explains SERVFAIL before the catalog is loaded.
 const NOT_LOADED: &str = "no state of the catalog is loaded yet: what needs one fails (not ready) \
                           until a server has been reached";
 
-/// Where answers of client agents come from.
+/// The note that explains where a client agent's answers come from.
 const PARTIAL: &str = "this client agent has what servers told it of names that were asked for, under \
                        an index of its own; it asks a server for others";
 
-/// Explains answers. Clones are cheap and follow reloads.
+/// Explains answers. Clones are cheap and see configuration reloads.
 #[derive(Clone)]
 pub struct Explainer {
     sources: Sources,
@@ -58,16 +59,16 @@ pub struct Question {
     record_type: RecordType,
 }
 
-/// Why a text is no question; nothing was looked up.
+/// Why the input is not a valid question. Nothing was looked up.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuestionError {
-    /// There is no name.
+    /// The name is empty.
     #[error("name is empty, a domain name like web.service.consul is needed")]
     Empty,
-    /// The name is no domain name.
+    /// The name is not a valid domain name.
     #[error("name {0}")]
     Name(#[from] DomainError),
-    /// The type is not known.
+    /// The record type is unknown.
     #[error(
         "type {0:?} is no record type, one like A, AAAA, SRV, TXT or ANY is needed, or TYPE and a number"
     )]
@@ -82,7 +83,7 @@ fn negative_ttl(settings: &Settings) -> Ttl {
 }
 
 impl Question {
-    /// Reads a name, always taken as complete, and a type.
+    /// Parses a name, which is always treated as fully qualified, and a record type.
     ///
     /// # Errors
     /// [`QuestionError`].
@@ -107,13 +108,13 @@ impl Question {
         self.record_type.into()
     }
 
-    /// The name as people write it.
+    /// Returns the name in dotted form.
     fn text(&self) -> String {
         dotted(&self.wire) + "."
     }
 }
 
-/// A mnemonic in any case, or `TYPE65` (RFC 3597 §5).
+/// Parses a type mnemonic in any case, or the generic form `TYPE65` (RFC 3597 §5).
 fn read_type(text: &str) -> Option<RecordType> {
     let upper = text.to_ascii_uppercase();
     match upper.strip_prefix("TYPE") {
@@ -123,22 +124,23 @@ fn read_type(text: &str) -> Option<RecordType> {
 }
 
 impl Explainer {
-    /// Explains what is answered from these sources and with this help.
+    /// Creates an explainer for the answers that come from these sources.
     pub fn new(sources: Sources, help: impl Into<Help>) -> Self {
         let help = help.into();
         Self { sources, help }
     }
 
-    /// Explains what `question` is answered now. Takes as long as its service is large: not for a
-    /// thread that must not block.
+    /// Explains the current answer to `question`. The cost grows with the size of the service, so
+    /// do not call this on a thread that must not block.
     pub async fn explain(&self, question: &Question) -> Explanation {
-        // An explanation is no query: it is neither counted nor logged.
+        // An explanation is not a query, so it is neither counted nor logged.
         let sources = Sources {
             unencodable: Counter::default(),
             reminders: None,
             ..self.sources.clone()
         };
-        // First, so that what they ask servers for is in memory then.
+        // Run the queries first, so that whatever they fetch from the servers is in memory
+        // afterwards.
         let (replies, failed_over) = answers::ask_all(&sources, &self.help, question).await;
         let name = question.name();
         let failover = elsewhere::failover(&sources, &name, failed_over.as_ref());
@@ -168,7 +170,7 @@ impl Explainer {
         });
         let possible = instances.as_ref().map(instances::record_count);
         let (answers, records) = answers::describe(&replies, &settings, question.qtype(), possible);
-        // RFC 2308 §5: that there is nothing may be believed as long as the SOA record says.
+        // RFC 2308 §5: the SOA record determines how long a negative answer may be cached.
         let is_denied = records.answer.is_empty() && !records.authority.is_empty();
         let ttl = match rule.ttl {
             Some(_) if is_denied => Some(negative_ttl(&settings)),
@@ -225,7 +227,7 @@ fn staleness(sources: &Sources, settings: &Settings) -> Option<String> {
     })
 }
 
-/// At most [`CHARACTERS_MAX`] characters of `text`: what clients registered has any length.
+/// Truncates `text` to [`CHARACTERS_MAX`] characters, since registered values can have any length.
 fn cut(mut text: String) -> String {
     if let Some((end, _)) = text.char_indices().nth(CHARACTERS_MAX) {
         text.truncate(end);
@@ -234,7 +236,7 @@ fn cut(mut text: String) -> String {
     text
 }
 
-/// A name in wire format as people write it, in lower case and without the final dot.
+/// Converts a name in wire format to dotted lower case, without the final dot.
 fn dotted(wire: &[u8]) -> String {
     let lower = wire.to_ascii_lowercase();
     labels(&lower).map(<[u8]>::escape_ascii).join(".")

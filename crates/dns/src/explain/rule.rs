@@ -1,4 +1,4 @@
-//! Which rule a name falls under, and what it denotes.
+//! Determines which rule a name falls under, and what the name refers to.
 
 use itertools::Itertools;
 
@@ -19,10 +19,10 @@ use crate::upstream::{QueryCall, Upstream};
 use crate::wire::encode::rtype;
 use crate::wire::name::{DottedName, Name};
 
-/// The meaning of a name that needs the catalog, while none is loaded.
+/// The meaning reported for a name that needs the catalog, while none is loaded.
 const NOT_LOADED: &str = "not known: this agent has no state of the catalog yet";
 
-/// The rule and all that it says.
+/// The rule that matched a name, with its details.
 #[derive(Debug, Default)]
 pub(super) struct Rule {
     pub(super) word: &'static str,
@@ -35,14 +35,14 @@ pub(super) struct Rule {
     pub(super) notes: Vec<String>,
 }
 
-/// The service that a name denotes or would denote.
+/// The service that a name refers to or would refer to.
 #[derive(Debug)]
 pub(super) struct NamedService {
-    /// In registered spelling, where it is registered.
+    /// The name as registered, if the service is registered.
     pub(super) name: String,
-    /// Tags that an instance must all have, in lower case.
+    /// The tags that an instance must all have, in lower case.
     pub(super) tags: Vec<String>,
-    /// The keyword was left out: only SRV records are there.
+    /// The keyword was omitted, so only SRV records exist.
     pub(super) implied: bool,
 }
 
@@ -63,7 +63,7 @@ impl Rule {
         self
     }
 
-    /// For names whose only record is the SOA that says that there is nothing.
+    /// Sets the TTL of a negative answer, whose only record is the SOA.
     fn with_negative_ttl(mut self, settings: &Settings) -> Self {
         self.ttl = Some(super::negative_ttl(settings));
         self
@@ -174,7 +174,7 @@ fn below_zone(
     }
 }
 
-/// Completes the rule for the name of a prepared query, by running the query.
+/// Completes the rule for a prepared query name by executing the query.
 pub(super) async fn run_query(rule: &mut Rule, settings: &Settings, behind: &Upstream) {
     let Some(name) = rule.query.take() else {
         return;
@@ -309,7 +309,7 @@ fn service_name(
     }
 }
 
-/// No such service, or none of its instances has the tags.
+/// Explains a name whose service does not exist, or has no instance with the tags.
 fn missing_service(
     settings: &Settings,
     state: &Catalog,
@@ -400,7 +400,7 @@ fn text_of(octets: &[u8]) -> String {
     String::from_utf8_lossy(octets).into_owned()
 }
 
-/// A name in wire format as people write it.
+/// Converts a name in wire format to dotted form, with the final dot.
 fn text(wire: &[u8]) -> String {
     let labels = crate::wire::name::labels(wire);
     labels.fold(String::new(), |text, label| text + &text_of(label) + ".")

@@ -1,6 +1,6 @@
-//! Keeps whole responses of the recursors for the lowest TTL in them.
+//! Caches complete recursor responses for the lowest TTL that they contain.
 //!
-//! A response is only ever served for the request that it answered, so no record of it can poison
+//! A response is only ever served for the request that it answered, so its records cannot poison
 //! another name.
 
 use std::collections::HashMap;
@@ -16,12 +16,12 @@ use herald_base::clock;
 use super::exchange::Request;
 use crate::wire::response::{has_type, shuffle_addresses};
 
-/// Longest response that is cached, in bytes.
+/// Maximum size of a cached response.
 const MAX_RESPONSE_BYTES: usize = 1_232;
 
-/// A bounded cache that evicts the half of its entries that was used least recently.
+/// A bounded cache that evicts the least recently used half of its entries.
 pub(super) struct Cache {
-    /// Most entries in each generation.
+    /// Maximum number of entries per generation.
     generation_entries: usize,
     generations: Mutex<Generations>,
 }
@@ -41,7 +41,8 @@ struct Entry {
 }
 
 impl Cache {
-    /// Makes a cache of `max_entries` responses, rounded up to an even number; 0 keeps nothing.
+    /// Creates a cache of `max_entries` responses, rounded up to an even number. With 0 nothing is
+    /// cached.
     pub(super) fn new(max_entries: usize) -> Self {
         Self {
             generation_entries: max_entries.div_ceil(2),
@@ -49,11 +50,12 @@ impl Cache {
         }
     }
 
-    /// Returns the response with the TTLs that are left, and its addresses in a new order.
+    /// Returns the cached response with its remaining TTLs and its addresses reshuffled.
     pub(super) fn get(&self, request: &Request) -> Option<Message> {
         let key = request.cache_key();
         let entry = {
             let mut generations = self.generations();
+            // Promote a hit, so that it survives the next eviction.
             if let Some(entry) = generations.old.remove(&key) {
                 generations.insert(key.clone(), entry, self.generation_entries);
             }
@@ -74,9 +76,9 @@ impl Cache {
         Some(found)
     }
 
-    /// Keeps a NOERROR or NXDOMAIN, if it is complete, small and has a lifetime.
+    /// Caches a NOERROR or NXDOMAIN response if it is complete, small and has a TTL.
     pub(super) fn insert(&self, request: &Request, found: &Message) {
-        // RFC 2308 §5: only the SOA record gives a denial a lifetime.
+        // RFC 2308 §5: a negative answer gets its TTL only from the SOA record.
         let lacks_soa = is_denial(request, found) && !has_type(&found.authorities, RecordType::SOA);
         let ttl_seconds = found.all_sections().map(|it| it.ttl).min().unwrap_or(0);
         if self.generation_entries == 0 || ttl_seconds == 0 || lacks_soa || found.truncation {
@@ -116,7 +118,8 @@ impl Generations {
     }
 }
 
-/// Whether `found` has none of the requested records. Aliases may stand before a denial.
+/// Returns whether `found` has none of the requested records. A negative answer may still contain
+/// aliases.
 pub(super) fn is_denial(request: &Request, found: &Message) -> bool {
     let has_records = match request.question.query_type {
         RecordType::ANY => !found.answers.is_empty(),

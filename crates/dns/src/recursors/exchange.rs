@@ -1,7 +1,7 @@
-//! One question to one recursor: over UDP with retransmission, and over TCP where that is not enough.
+//! Sends one query to one recursor: over UDP with retransmission, falling back to TCP.
 //!
-//! Each question has a connected socket of its own. So its source port is random (RFC 5452 §9.2), and
-//! a closed port is an error at once.
+//! Each query has its own connected socket, so its source port is random (RFC 5452 §9.2) and a
+//! closed port fails immediately.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,32 +19,32 @@ use herald_client::address::connect_udp;
 
 use crate::wire::response;
 
-/// Datagrams that are sent within the timeout, at equal intervals.
+/// Number of datagrams sent within the timeout, at equal intervals.
 pub(super) const SENDS: u32 = 3;
-/// The EDNS size offered to recursors: what fits common paths without fragments.
+/// The EDNS size advertised to recursors, which avoids fragmentation on common paths.
 const EDNS_BYTES: u16 = 1_232;
-/// Longest datagram that is read. Some servers send more than they were offered.
+/// Size of the receive buffer. Some servers send more than the advertised size.
 const MAX_DATAGRAM_BYTES: usize = 4_096;
 
-/// A question with the flags that change its answer.
+/// A question with the flags that affect its answer.
 ///
-/// They are the client's own. A recursor that cannot handle EDNS or AD thus works for every client
-/// that does without them, as it does behind Consul.
+/// The flags are copied from the client. A recursor that cannot handle EDNS or AD therefore still
+/// works for clients that do not use them, as it does with Consul.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a flag of the query")]
 pub(super) struct Request {
     pub(super) question: Query,
     has_edns: bool,
-    /// DO: the answer is to carry signatures (RFC 3225).
+    /// DO: the answer should carry signatures (RFC 3225).
     dnssec_ok: bool,
-    /// AD: the answer is to say whether it was validated (RFC 6840 §5.7).
+    /// AD: the answer should say whether it was validated (RFC 6840 §5.7).
     authentic_data: bool,
     /// CD: the answer need not be validated (RFC 4035 §3.2.2).
     checking_disabled: bool,
 }
 
 impl Request {
-    /// Takes over the question and the flags of a client's query; `None` if it has no question.
+    /// Copies the question and flags of a client's query. Returns `None` if it has no question.
     pub(super) fn new(query: &Message) -> Option<Self> {
         let question = query.queries.first()?;
         Some(Self {
@@ -56,7 +56,7 @@ impl Request {
         })
     }
 
-    /// Makes a request with nothing that is newer than RFC 1035.
+    /// Creates a request that uses nothing newer than RFC 1035.
     pub(super) fn plain(question: Query) -> Self {
         Self {
             question,
@@ -67,7 +67,7 @@ impl Request {
         }
     }
 
-    /// Returns the key of its answer in the cache. EDNS alone changes no record.
+    /// Returns the cache key of its answer. EDNS alone does not affect the records.
     pub(super) fn cache_key(&self) -> Self {
         Self {
             has_edns: false,
@@ -90,16 +90,17 @@ impl Request {
         query.to_vec().map_err(io::Error::other)
     }
 
-    /// Whether `response` repeats this question. Some old servers leave it out, and Consul accepts that.
+    /// Returns whether `response` echoes this question. Some old servers omit the question, and
+    /// Consul accepts that.
     fn matches(&self, response: &Message) -> bool {
         response.queries.iter().all(|it| *it == self.question)
     }
 }
 
-/// Asks `server`, and returns its response whatever the RCODE. `transport` is that of the client.
+/// Queries `server` and returns its response, whatever the RCODE. `transport` is the client's.
 ///
 /// # Errors
-/// `TimedOut` after `limit`, `InvalidData` for a response that cannot be used, or the socket's error.
+/// `TimedOut` after `limit`, `InvalidData` for an unusable response, or the socket's error.
 pub(super) async fn ask(
     server: SocketAddr,
     request: &Request,
@@ -122,10 +123,11 @@ pub(super) async fn ask(
         {
             true
         }
-        // An unsigned answer would be cached, so a passing error must not cost a validating client
-        // its signatures.
+        // An unsigned answer would be cached, so a transient error must not cost a validating
+        // client its signatures.
         _ if request.dnssec_ok => false,
-        // RFC 6891 §7 asks for FORMERR, but servers without EDNS also send other errors, or garbage.
+        // RFC 6891 §7 requires FORMERR, but servers without EDNS also send other errors, or
+        // garbage.
         Ok(it) => it.edns.is_none() && !response::is_conclusive(it),
         Err(error) => error.kind() == io::ErrorKind::InvalidData,
     };
@@ -150,7 +152,7 @@ impl Exchange {
         if self.transport == Transport::Udp {
             return udp.await;
         }
-        // Consul asks over the client's transport, so a recursor may be reachable over TCP alone.
+        // Consul uses the client's transport, so a recursor may be reachable only over TCP.
         match timeout(self.interval, &mut udp).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => self.over_tcp(request).await.or(Err(error)),
@@ -162,7 +164,8 @@ impl Exchange {
         let (socket, id) = (connect_udp(self.server).await?, rand::random());
         let plain = Request::plain(request.question.clone());
         for attempt in 1..=SENDS {
-            // Some firewalls drop EDNS. A client that needs signatures cannot do without it.
+            // Some firewalls drop EDNS, so the last attempt omits it, unless the client needs
+            // signatures.
             let (sent, until) = match attempt {
                 SENDS if request.dnssec_ok => (request, self.deadline),
                 SENDS => (&plain, self.deadline),
@@ -174,7 +177,7 @@ impl Exchange {
             };
             return match received? {
                 Some(response) if !response.truncation => Ok(response),
-                // Without TCP the truncated response is the best there is.
+                // If TCP fails, the truncated response is the best available.
                 partial => self.over_tcp(sent).await.or_else(|error| {
                     partial.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, error))
                 }),
@@ -201,13 +204,14 @@ impl Exchange {
     }
 }
 
-/// Waits for the response to `request`; `None` if it cannot be decoded, as when it was cut off.
+/// Waits for the response to `request`. Returns `None` if it cannot be decoded, for example because
+/// it was cut off.
 async fn receive(socket: &UdpSocket, id: u16, request: &Request) -> io::Result<Option<Message>> {
     let mut bytes = Vec::with_capacity(MAX_DATAGRAM_BYTES);
     loop {
         bytes.clear();
         socket.recv_buf(&mut bytes).await?;
-        // The third byte begins with QR.
+        // Ignore other ids, and messages without QR, the top bit of the third byte.
         if !bytes.starts_with(&id.to_be_bytes()) || !matches!(bytes.get(2), Some(0x80..)) {
             continue;
         }

@@ -1,7 +1,7 @@
 //! Resolves names outside herald's zones through the recursors. All of it runs on the slow path.
 //!
-//! `resolver` decides whom to ask, `cache` keeps the answers, `server` knows whether a recursor is
-//! silent, and `exchange` has the sockets.
+//! `resolver` picks the recursor, `cache` stores the answers, `server` tracks whether a recursor is
+//! responsive, and `exchange` does the socket I/O.
 
 mod cache;
 mod exchange;
@@ -23,10 +23,10 @@ use crate::config::options::RecursorOptions;
 use crate::wire::edns::Code;
 use crate::wire::response;
 
-/// The way to the recursors. Clones share the cache and the bound.
+/// A handle to the recursors. Clones share the cache and the concurrency limit.
 #[derive(Clone, Debug)]
 pub struct Recursors {
-    /// Made by the first query, and again after a reload has changed the options.
+    /// Created by the first query, and again after a reload changes the options.
     resolver: Arc<Mutex<Option<Arc<Resolver>>>>,
     in_flight: Arc<Semaphore>,
     figures: Figures,
@@ -34,7 +34,8 @@ pub struct Recursors {
 }
 
 impl Recursors {
-    /// Allows `in_flight_max` queries to wait for recursors at a time. Lookups and probes run in `tasks`.
+    /// Creates a handle that lets `max_in_flight` queries wait for recursors at once. Lookups and
+    /// probes run in `tasks`.
     pub fn new(in_flight_max: usize, metrics: &Metrics, tasks: &Tasks) -> Self {
         Self {
             resolver: Arc::default(),
@@ -44,14 +45,15 @@ impl Recursors {
         }
     }
 
-    /// Forgets all cached answers.
+    /// Clears the cache.
     pub fn flush(&self) {
         if let Some(resolver) = &*self.current() {
             resolver.cache.clear();
         }
     }
 
-    /// Answers `query` from the cache or a recursor: NOERROR, NXDOMAIN, or SERVFAIL if none has either.
+    /// Answers `query` from the cache or a recursor. Returns NOERROR or NXDOMAIN, or SERVFAIL if no
+    /// recursor gives either.
     pub(super) async fn resolve(
         &self,
         query: &Message,

@@ -1,7 +1,8 @@
-//! Asks the recursors in turn, once for all clients that have the same question at the same time.
+//! Tries the recursors in order, sharing one lookup among concurrent clients with the same
+//! question.
 //!
-//! Recursors are not equals: the first may know inside names that a public one behind it denies. So
-//! only a silent one loses its place, and the answers of a fallback live briefly.
+//! Recursors are not interchangeable: the first may know internal names that a public fallback
+//! denies. So only an unresponsive one is moved back, and answers from a fallback get short TTLs.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -27,13 +28,13 @@ use crate::config::options::{RecursorOptions, Strategy};
 use crate::wire::edns::Code;
 use crate::wire::response;
 
-/// Longest TTL of a denial from a fallback.
+/// Maximum TTL of a negative answer from a fallback.
 const FALLBACK_MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);
-/// Longest TTL of a fallback's records, which may be the outside view of an inside name.
+/// Maximum TTL of a fallback's records, which may be the external view of an internal name.
 const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
 
 figures! {
-    /// The figures of the recursors.
+    /// The metrics of the recursors.
     pub(super) struct Figures {
         lookups: Counter[outcome] = "dns_recursor_lookups", "Lookups of outside names, by outcome";
         timeouts: Counter = "dns_recursor_timeouts", "Questions that a recursor did not answer";
@@ -43,14 +44,14 @@ figures! {
 /// The result of a lookup in flight.
 type Lookup = Shared<oneshot::Receiver<Message>>;
 
-/// The recursors of one configuration, and their answers.
+/// The recursors of one configuration, and their cached answers.
 #[derive(derive_more::Debug)]
 pub(super) struct Resolver {
     pub(super) options: RecursorOptions,
     #[debug(skip)]
     pub(super) cache: Cache,
     servers: Vec<Arc<Server>>,
-    /// Each entry holds a permit, which bounds them.
+    /// The lookups in flight. Each holds a permit, which bounds their number.
     #[debug(skip)]
     lookups: Mutex<HashMap<Request, Lookup>>,
     figures: Figures,
@@ -70,7 +71,8 @@ impl Resolver {
         }
     }
 
-    /// Returns NOERROR or NXDOMAIN; SERVFAIL if no recursor has one, or `in_flight` has no permit.
+    /// Returns NOERROR or NXDOMAIN, or SERVFAIL if no recursor gives one or `in_flight` has no
+    /// permit left.
     pub(super) async fn resolve(
         self: &Arc<Self>,
         request: Request,
@@ -94,8 +96,8 @@ impl Resolver {
         found
     }
 
-    /// Joins the lookup of `request`. A new one takes the permit, and runs to its end even if the
-    /// client gives up: the cache then has the answer for the next try.
+    /// Joins the lookup of `request`, or starts one. A new lookup takes the permit and runs to
+    /// completion even if the client gives up, so that a retry finds the answer in the cache.
     fn join(
         self: &Arc<Self>,
         request: Request,
@@ -103,7 +105,7 @@ impl Resolver {
         permit: OwnedSemaphorePermit,
     ) -> (Lookup, Option<OwnedSemaphorePermit>) {
         let mut lookups = self.lookups();
-        // Many equal questions in flight would make a forged response easier (RFC 5452 §5).
+        // Many identical queries in flight would make it easier to forge a response (RFC 5452 §5).
         if let Some(lookup) = lookups.get(&request) {
             return (lookup.clone(), Some(permit));
         }
@@ -130,7 +132,8 @@ impl Resolver {
                     self.cache.insert(request, &found);
                     return found;
                 }
-                // The recursor's own reason, such as a bad signature, says more than herald's.
+                // The recursor's own reason, such as a bad signature, is more informative than
+                // herald's.
                 Ok(found) if !response::extended_errors(&found).is_empty() => {
                     failure.edns = found.edns;
                 }
@@ -143,7 +146,8 @@ impl Resolver {
         failure
     }
 
-    /// Lists the recursors with the silent ones last, each with the place that the strategy gave it.
+    /// Lists the recursors with the unresponsive ones last, each with the position that the
+    /// strategy gave it.
     fn order(&self) -> Vec<(usize, Arc<Server>)> {
         let mut servers = self.servers.clone();
         if self.options.strategy == Strategy::Random {
@@ -154,7 +158,7 @@ impl Resolver {
         order
     }
 
-    /// Lowers the TTLs in the message itself, so that the limits also hold in the clients' caches.
+    /// Caps the TTLs in the message itself, so that the limits also apply to clients' caches.
     fn limit_ttls(&self, request: &Request, found: &mut Message, is_fallback: bool) {
         let (mut positive, mut negative) = (self.options.max_ttl, self.options.max_negative_ttl);
         if is_fallback {

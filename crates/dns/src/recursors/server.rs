@@ -1,9 +1,11 @@
-//! One recursor, and whether it is silent.
+//! One recursor and its health.
 //!
-//! A question without a response may be the fault of that name's own servers. So probes start as soon
-//! as a response is overdue, and the recursor is silent only if they get none either.
+//! A missing response may be the fault of the queried name's own servers. So probes start as soon
+//! as a response is overdue, and the recursor counts as unresponsive only if they get no response
+//! either.
 //!
-//! **Invariant**: a silent recursor is probed until it responds, whether or not clients ask.
+//! **Invariant**: an unresponsive recursor is probed until it responds, whether or not clients send
+//! queries.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -22,7 +24,7 @@ use herald_client::Transport;
 
 use super::exchange::{self, Request, SENDS};
 
-/// Least time between the starts of two probes.
+/// Minimum time between the starts of two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A recursor.
@@ -38,7 +40,7 @@ pub(super) struct Server {
 struct Health {
     /// Time of the last response, with any RCODE.
     responded_at: Option<Instant>,
-    /// The last question of a client that got a response.
+    /// The last client question that got a response.
     answered: Option<Query>,
     is_silent: bool,
     is_probed: bool,
@@ -58,7 +60,7 @@ impl Server {
         self.health().is_silent
     }
 
-    /// Asks this recursor, and notes what the outcome says about it.
+    /// Queries this recursor, and updates its health from the outcome.
     ///
     /// # Errors
     /// Those of [`exchange::ask`].
@@ -129,14 +131,15 @@ impl Server {
 
 /// Probes `server` until it has responded after `since`, or until a reload has replaced it.
 async fn probe(server: Weak<Server>, since: Instant, question: Query) {
-    // Most recursors have the root's servers cached. One that has lost its uplink may respond
-    // only for inside names, so a client's question goes with that.
+    // Most recursors have the root servers cached. One that has lost its uplink may respond only
+    // for internal names, so also send a client's question.
     let requests = [Query::query(Name::root(), RecordType::NS), question].map(Request::plain);
     while let Some(server) = server.upgrade() {
         let next = clock::now() + PROBE_INTERVAL;
         let mut probes = Vec::new();
         for request in &requests {
-            // As for a client over TCP, which tries both transports: some recursors have only one.
+            // Probe as for a TCP client, which tries both transports, since some recursors support
+            // only one.
             let asked = exchange::ask(server.address, request, Transport::Tcp, server.timeout);
             probes.push(asked.boxed());
         }
@@ -150,12 +153,14 @@ async fn probe(server: Weak<Server>, since: Instant, question: Query) {
                 return;
             }
         }
+        // Do not keep the server alive while sleeping, so that a reload can end this task.
         drop(server);
         tokio::time::sleep_until(next).await;
     }
 }
 
-/// Whether an error is about the recursor. Others, such as a lack of descriptors, are this machine's.
+/// Returns whether an error is the recursor's fault. Others, such as running out of descriptors,
+/// are local.
 fn means_silence(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,11 +1,14 @@
-//! Finishes the answers that memory leaves open: outside names, and aliases of any source.
+//! Completes the answers that a worker cannot finish from memory: external names, and aliases from
+//! any source.
 //!
-//! A stub resolver takes a CNAME without its target for "no such host". So each target is looked up
-//! as if the client had asked for it: in the catalog of any datacenter, in a static zone, or at the
-//! recursors. Workers have already followed the first steps within their own catalog (`chain`).
+//! A stub resolver treats a CNAME without its target as "no such host". Each target is therefore
+//! looked up as if the client had queried it: in the catalog of any datacenter, in a static zone,
+//! or at the recursors. Workers have already followed the first steps within their own catalog
+//! (`cname`).
 //!
-//! **Invariant**: a chain ends in the target's records, in its denial, or in SERVFAIL. It ends in a
-//! CNAME only at a loop, or at an outside name that herald does not resolve for this client.
+//! **Invariant**: a chain ends in the target's records, in a negative answer, or in SERVFAIL. It
+//! ends in a CNAME only at a loop, or at an external name that herald does not resolve for this
+//! client.
 
 use std::time::Duration;
 
@@ -26,15 +29,15 @@ use crate::upstream::{Upstream, UpstreamFacts};
 use crate::wire::edns::Code;
 use crate::wire::response::{self, alias_target, has_type};
 
-/// Longest time for a whole chain. It outlasts one dead recursor, and ends before the 5 s after
-/// which stub resolvers give up.
+/// Timeout for a whole chain. It outlasts one dead recursor, and is below the 5 s after which stub
+/// resolvers give up.
 const CHAIN_TIMEOUT: Duration = Duration::from_secs(4);
-/// Longest wait for this datacenter's servers, for one name.
+/// Maximum wait for this datacenter's servers, per name.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_millis(900);
-/// Most CNAME records in an answer; a longer chain is SERVFAIL.
+/// Maximum number of CNAME records in an answer. A longer chain gets SERVFAIL.
 const MAX_ALIASES: usize = 32;
 
-/// The sources of answers, for one query.
+/// Resolves the alias chain of one query, using every source of answers.
 pub(crate) struct Follower<'a> {
     pub(crate) memory: &'a dyn Memory,
     pub(crate) freshness: &'a Freshness,
@@ -53,17 +56,18 @@ enum Source {
     Recursors,
 }
 
-/// The aliases from the question's name to the name that is looked up next.
+/// The aliases from the query name to the name that is looked up next.
 struct Chain {
     aliases: Vec<Record>,
     end: Query,
-    /// Whether the catalog has taken part, so that `enable_truncate` decides on TC.
+    /// Whether the catalog contributed, in which case `enable_truncate` controls TC.
     has_catalog: bool,
 }
 
 impl Follower<'_> {
-    /// Takes the `step` that is left. `message` is the query for [`Reply::Forward`], and the answer
-    /// so far for [`Reply::Alias`]. `None` if a message cannot be decoded or encoded.
+    /// Performs the remaining `step`. `message` is the query for [`Reply::Forward`], and the
+    /// partial answer for [`Reply::Alias`]. Returns `None` if a message cannot be decoded or
+    /// encoded.
     pub(crate) async fn complete(&self, step: Reply, message: &[u8]) -> Option<Vec<u8>> {
         let (settings, client) = (self.settings, self.received.source.ip());
         let message = Message::from_vec(message).ok()?;
@@ -87,6 +91,7 @@ impl Follower<'_> {
             (first, Source::Recursors, max_bytes)
         };
         let mut answer = first.clone();
+        // A recursor's AD bit does not cover records merged in from other sources.
         answer.metadata.authentic_data = false;
         let mut chain = Chain {
             aliases: Vec::new(),
@@ -101,8 +106,8 @@ impl Follower<'_> {
         response::encode(answer, max_bytes, may_truncate, settings)
     }
 
-    /// Extends `chain` until a source has the last word, and returns that. The EDNS options of the
-    /// steps before it go to `answer`.
+    /// Extends `chain` until a source gives a final response, and returns that response. The EDNS
+    /// options of earlier steps are merged into `answer`.
     async fn follow(
         &self,
         chain: &mut Chain,
@@ -121,7 +126,7 @@ impl Follower<'_> {
                 if chain.aliases.len() > MAX_ALIASES {
                     return response::failure(Code::Other);
                 }
-                // What a recursor says about one of herald's own names does not count.
+                // Never trust a recursor about one of herald's own names.
                 if source == Source::Recursors && self.is_own(&target) {
                     found = nothing();
                 }
@@ -145,7 +150,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Has the source of the name answer `query`; `None` if there is none for this client.
+    /// Sends `query` to the source responsible for its name. Returns `None` if there is none for
+    /// this client.
     async fn lookup(&self, query: &Message) -> Option<(Source, Message)> {
         let question = query.queries.first()?;
         // Without RD the client is a resolver that follows aliases itself.
@@ -201,17 +207,18 @@ impl Follower<'_> {
 }
 
 impl Chain {
-    /// Takes the CNAME that `found` has for the end of the chain, and returns the new end.
+    /// Appends the CNAME that `found` has for the end of the chain, and returns the new end.
     fn advance(&mut self, found: &Message) -> Option<Name> {
         let records = found.answers.iter().filter(|it| it.name == self.end.name);
         let target = records.clone().find_map(alias_target)?.clone();
-        // Beside the CNAME there is at most its signature.
+        // The only other record at a CNAME's name is its signature.
         self.aliases.extend(records.cloned());
         self.end.name = target.clone();
         Some(target)
     }
 
-    /// Whether `found` answers or denies the end of the chain, or fails.
+    /// Returns whether `found` is final for the end of the chain: an answer, a negative answer or
+    /// an error.
     fn ends_in(&self, found: &Message) -> bool {
         found.response_code != ResponseCode::NoError
             || has_type(&found.authorities, RecordType::SOA)
@@ -222,14 +229,14 @@ impl Chain {
         record.name == self.end.name && record.record_type() == self.end.query_type
     }
 
-    /// Puts the chain and the `last` word on its end into `answer`.
+    /// Writes the chain and the final response, `last`, into `answer`.
     fn finish(mut self, answer: &mut Message, mut last: Message) {
         merge_options(answer, &last);
         if response::is_conclusive(&last) {
             last.answers.retain(|it| self.is_wanted(it));
             last.answers.splice(..0, self.aliases.drain(..));
         } else {
-            // The aliases alone would be taken for a denial, and cached.
+            // The aliases alone would be mistaken for a negative answer, and cached.
             last = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
             answer.metadata.authoritative = false;
         }
@@ -241,7 +248,7 @@ impl Chain {
     }
 }
 
-/// Makes the query that the client of `answer` would send for `question`.
+/// Builds the query that the client of `answer` would send for `question`.
 fn next_query(answer: &Message, question: Query, max_bytes: u16) -> Message {
     let mut query = Message::query();
     query.metadata.recursion_desired = answer.recursion_desired;

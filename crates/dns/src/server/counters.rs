@@ -1,7 +1,7 @@
-//! Counts what happens to queries, without a cache line that two workers write.
+//! DNS metrics, laid out so that no two workers write to the same cache line.
 //!
-//! Each worker has a row of its own, which it alone writes; TCP and the slow path share one more
-//! each. Reading adds the rows up.
+//! Each worker is the only writer of its own row. TCP and the slow path each have one shared row.
+//! The rows are summed when the metrics are read.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,45 +19,46 @@ use super::socket::{self, Datagrams};
 use crate::handler::{QuerySummary, Transport};
 use crate::wire::encode::rtype;
 
-/// Time buckets: bucket `n` counts up to 2^n µs; the last, 1 s and more.
+/// Number of latency buckets. Bucket `n` counts up to 2^n µs, and the last one 1 s and more.
 const BUCKETS: usize = 21;
 
-/// Types that are told apart (RFC 1035 §3.2.2, RFC 3596 §2.1, RFC 2782); the others are one.
+/// Query types that are counted separately (RFC 1035 §3.2.2, RFC 3596 §2.1, RFC 2782). All others
+/// share one counter.
 const TYPES: [&str; 10] = [
     "A", "AAAA", "SRV", "TXT", "ANY", "PTR", "SOA", "NS", "CNAME", "other",
 ];
 
-/// RCODEs of the header (RFC 6895 §2.3); extended ones count under their low four bits.
+/// Number of header RCODEs (RFC 6895 §2.3). Extended RCODEs are counted under their low four bits.
 const RCODES: usize = 16;
 
-/// A count that one thread writes.
+/// A counter with a cheap increment for a single writer.
 #[derive(Debug, Default)]
 pub(crate) struct Count(AtomicU64);
 
-/// The counts of one writer. Aligned so that no two rows share a cache line, nor a pair that the
-/// processor fetches together.
+/// The counters of one writer. Aligned so that no two rows share a cache line, or a pair of lines
+/// that the processor prefetches together.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub(crate) struct Row {
     /// Messages received.
     pub(crate) received: Count,
-    /// Too late to be answered.
+    /// Queries shed because they had waited too long.
     pub(crate) shed: Count,
-    /// No query: a response, or too short. Also those that could not be answered for a bug.
+    /// Messages that were responses or too short, and queries left unanswered because of a bug.
     pub(crate) dropped: Count,
-    /// Replies that the system refused to send.
+    /// Replies that the kernel failed to send.
     pub(crate) refused: Count,
-    /// Handed to the slow path.
+    /// Queries passed to the slow path.
     pub(crate) slow: Count,
-    /// Queries whose handler panicked; they are among the dropped.
+    /// Queries whose handler panicked. They also count as dropped.
     pub(crate) panics: Count,
     /// Batches received.
     pub(crate) batches: Count,
     /// Answers marked as stale.
     pub(crate) stale: Count,
-    /// Answers that leave instances out.
+    /// Answers that omit instances.
     pub(crate) partial: Count,
-    /// Answers of another datacenter in place of this one.
+    /// Answers that failed over to another datacenter.
     pub(crate) failed_over: Count,
     questions: [Count; TYPES.len()],
     answers: [Count; RCODES],
@@ -73,22 +74,22 @@ pub(crate) struct Counters {
     pub(crate) slow: Row,
     /// TCP, both paths.
     pub(crate) tcp: Row,
-    /// Connections open now.
+    /// Currently open connections.
     pub(crate) connections: Gauge<i64, AtomicI64>,
-    /// Connections closed at once for want of room.
+    /// Connections closed immediately because a limit was reached.
     pub(crate) turned_away: Counter,
     /// Accepts that failed.
     pub(crate) accept_errors: Counter,
-    /// Slow queries refused for want of room.
+    /// Queries rejected because the slow path was full.
     pub(crate) slow_full: Counter,
-    /// Slow queries that were not answered in time.
+    /// Queries that timed out on the slow path.
     pub(crate) slow_late: Counter,
     sockets: Vec<Arc<Datagrams>>,
 }
 
-/// All datagrams so far, by outcome: `received` is the sum of `answered`, `shed`, `dropped`,
-/// `refused` and those still in the slow path; what was sent to the sockets is `received` +
-/// `kernel_dropped`.
+/// Totals of all datagrams so far, by outcome. `received` is the sum of `answered`, `shed`,
+/// `dropped`, `refused` and the queries still in the slow path. The sockets were sent `received` +
+/// `kernel_dropped` datagrams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Datagrams read.
@@ -97,24 +98,24 @@ pub struct Totals {
     pub answered: u64,
     /// Shed because they had waited too long.
     pub shed: u64,
-    /// Not queries, or not answered for a bug.
+    /// Not queries, or left unanswered because of a bug.
     pub dropped: u64,
-    /// Answers that the system refused to send.
+    /// Answers that the kernel failed to send.
     pub refused: u64,
     /// Dropped by the kernel before this process could read them.
     pub kernel_dropped: u64,
-    /// System calls that read them.
+    /// System calls that received datagrams.
     pub batches: u64,
 }
 
 impl Count {
-    /// Adds; only the one writer of this count may call it. Costs no locked instruction.
+    /// Adds without a locked instruction. Only the counter's single writer may call this.
     pub(crate) fn add(&self, more: u64) {
         let value = self.0.load(Ordering::Relaxed);
         self.0.store(value.wrapping_add(more), Ordering::Relaxed);
     }
 
-    /// Adds, where several threads write.
+    /// Adds atomically, for counters that several threads write.
     pub(crate) fn add_shared(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
@@ -125,8 +126,8 @@ impl Count {
 }
 
 impl Row {
-    /// Counts a question by type, and what is special about its answer. `add` is [`Count::add`] on a
-    /// worker's row, else [`Count::add_shared`].
+    /// Records the query type and any special properties of the answer. `add` is [`Count::add`] on
+    /// a worker's row, and [`Count::add_shared`] otherwise.
     pub(crate) fn asked(&self, asked: QuerySummary, add: impl Fn(&Count, u64)) {
         if let Some(count) = asked.qtype.and_then(|it| self.questions.get(place(it))) {
             add(count, 1);
@@ -142,7 +143,7 @@ impl Row {
         }
     }
 
-    /// Counts an answer by its RCODE, and the time it took; `add` as for [`Row::asked`].
+    /// Records an answer's RCODE and latency. `add` is as for [`Row::asked`].
     pub(crate) fn answer(&self, message: &[u8], time: Duration, add: impl Fn(&Count, u64)) {
         let nanoseconds = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         if let Some(count) = self.answers.get(rcode(message)) {
@@ -159,7 +160,7 @@ impl Row {
     }
 }
 
-/// The place of a type in [`TYPES`].
+/// Returns the index of a query type in [`TYPES`].
 fn place(qtype: u16) -> usize {
     match qtype {
         rtype::A => 0,
@@ -186,7 +187,8 @@ fn bucket(nanoseconds: u64) -> usize {
 }
 
 impl Counters {
-    /// Zeros for `workers` workers that read `sockets`; shown by `metrics`.
+    /// Creates the counters for `workers` workers that read `sockets`, and registers them with
+    /// `metrics`.
     pub(crate) fn new(
         workers: usize,
         sockets: Vec<Arc<Datagrams>>,
@@ -249,12 +251,12 @@ impl Counters {
         show("dns_query_seconds", help, Figure::Times);
     }
 
-    /// The row of one worker.
+    /// Returns the row of one worker.
     pub(crate) fn worker(&self, worker: usize) -> Option<&Row> {
         self.workers.get(worker)
     }
 
-    /// Counts the datagrams so far by outcome.
+    /// Returns the datagram totals by outcome.
     pub(crate) fn totals(&self) -> Totals {
         let sum = |pick: fn(&Row) -> &Count| self.workers.iter().map(pick).map(Count::get).sum();
         let fast: u64 = self.workers.iter().map(Row::answered).sum();
@@ -278,10 +280,10 @@ impl Counters {
     }
 }
 
-/// One metric of the engine.
+/// Selects which of the engine's metrics to encode.
 #[derive(Clone, Copy, Debug)]
 enum Figure {
-    /// One count of each row, by transport.
+    /// One counter of each row, summed by transport.
     Sum(fn(&Row) -> &Count),
     Questions,
     Answers,
@@ -289,7 +291,7 @@ enum Figure {
     Times,
 }
 
-/// Adds the rows up when the metric is asked for.
+/// A metric that sums the rows when it is scraped.
 #[derive(Clone, Debug)]
 struct SumMetric {
     counters: Arc<Counters>,
@@ -308,7 +310,7 @@ impl SumMetric {
         Ok(())
     }
 
-    /// Counts of each kind, of those that occurred.
+    /// Encodes one counter per label value, skipping those that are zero.
     fn kinds<const N: usize>(
         &self,
         mut encoder: MetricEncoder<'_>,

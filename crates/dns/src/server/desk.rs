@@ -1,4 +1,4 @@
-//! Handlers with their buffers, for what is answered off the worker threads.
+//! A pool of handlers and buffers, for queries that are answered outside the worker threads.
 
 use std::sync::Mutex;
 
@@ -6,21 +6,21 @@ use super::udp::batch::OCTETS_MAX;
 use crate::handler::{Handler, Handlers, QuerySummary, ReceivedQuery, Reply};
 use crate::upstream::{LookupMiss, UpstreamFacts};
 
-/// A pool of desks. Answering does not await, so there are never more desks than the runtime has
+/// A pool of handlers. Answering never awaits, so the pool never grows beyond the number of runtime
 /// threads, however many connections are open.
 pub(crate) struct Desks<H> {
     make: Handlers<H>,
     free: Mutex<Vec<Desk<H>>>,
 }
 
-/// One handler and the buffer that it answers in.
+/// A handler and the buffer that it answers in.
 struct Desk<H> {
     handler: H,
     buffer: Vec<u8>,
 }
 
 impl<H: Handler> Desks<H> {
-    /// Desks with handlers that `make` makes when they are needed.
+    /// Creates a pool that calls `factory` whenever it needs another handler.
     pub(crate) fn new(make: Handlers<H>) -> Self {
         Self {
             make,
@@ -28,7 +28,7 @@ impl<H: Handler> Desks<H> {
         }
     }
 
-    /// Puts `query` into a buffer for `work`, which gets the handler and the whole buffer.
+    /// Copies `query` into a pooled buffer, and calls `work` with the handler and the whole buffer.
     pub(crate) fn with<R>(&self, query: &[u8], work: impl FnOnce(&mut H, &mut [u8]) -> R) -> R {
         let mut desk = self.take();
         let places = desk.buffer.iter_mut().zip(query);
@@ -53,12 +53,13 @@ impl<H: Handler> Desks<H> {
     }
 }
 
-/// Answers from this agent's memory.
+/// Answers queries from this agent's memory.
 pub trait Memory: Send + Sync {
-    /// Gives the next step with its message, if there is one, and what was asked.
+    /// Returns the next step, its message and a summary of the query, or `None` if there is no
+    /// reply.
     ///
     /// # Errors
-    /// The upstream must be asked for more than `known` holds.
+    /// [`LookupMiss`] if the answer needs more from the upstream than `results` holds.
     fn answer(
         &self,
         query: &[u8],

@@ -1,4 +1,4 @@
-//! Starts what listens: the sockets, the UDP workers, the TCP servers and the slow path.
+//! Starts the DNS engine: the sockets, the UDP workers, the TCP servers and the slow path.
 
 pub(crate) mod aliases;
 pub(crate) mod config;
@@ -30,24 +30,24 @@ use self::udp::Worker;
 use super::handler::{Handler, Handlers};
 use crate::upstream::freshness::Freshness;
 
-/// Longest time from the start to the first answer.
+/// Maximum time that workers wait for the initial state before they start answering.
 const FIRST_STATE: Duration = Duration::from_secs(1);
 
-/// Why DNS did not start; nothing listens then.
+/// Why DNS failed to start. Nothing is listening afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// There is no address to listen on.
     #[error("no address to listen on for DNS")]
     NoAddress,
-    /// An address or port is taken, or not of this machine.
+    /// An address or port is in use, or does not belong to this machine.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The system refuses a thread, or a listener cannot be watched.
+    /// A thread could not be spawned, or a listener could not be registered with the runtime.
     #[error("cannot start DNS: {0}")]
     System(#[from] io::Error),
 }
 
-/// A running engine; it ends with its [`Tasks`].
+/// A running engine, which stops with its [`Tasks`].
 #[derive(Clone, Debug)]
 pub struct Handle {
     addresses: Vec<SocketAddr>,
@@ -56,27 +56,28 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Where it listens, for UDP and TCP, in the order of the configuration.
+    /// Returns the UDP and TCP listen addresses, in configuration order.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// UDP worker threads.
+    /// Returns the number of UDP worker threads.
     pub fn workers(&self) -> usize {
         self.workers
     }
 
-    /// Counts the datagrams so far by outcome.
+    /// Returns the datagram totals by outcome.
     pub fn totals(&self) -> Totals {
         self.counters.totals()
     }
 }
 
-/// Binds and starts answering, with a handler of `handlers` for each worker and some for TCP; what
-/// they leave to the slow path is answered with `help`. To be called in a tokio runtime.
+/// Binds the sockets and starts answering. `handlers` creates a handler for each worker, and more
+/// for TCP. The slow path answers from `sources`. Must be called within a tokio runtime.
 ///
 /// # Errors
-/// An address cannot be bound, which names it and the port, or the system refuses threads.
+/// [`StartError`] if an address cannot be bound or a thread cannot be spawned. A bind error names
+/// the address and port.
 pub fn start<H: Handler>(
     config: &Config,
     help: impl Into<Help>,
@@ -137,8 +138,8 @@ pub fn start<H: Handler>(
     })
 }
 
-/// Waits for a first state to answer from, for [`FIRST_STATE`] at the most. Until then queries queue
-/// up in the kernel, which has room for more of them than the slow path.
+/// Waits for the initial state, for at most [`FIRST_STATE`]. Meanwhile queries queue in the kernel,
+/// which can hold more of them than the slow path.
 fn first_state(freshness: Arc<Freshness>, tasks: &Tasks) -> impl Future<Output = ()> + use<> {
     let stopping = tasks.stopping();
     async move {
@@ -158,8 +159,8 @@ fn sockets_of(bound: &[Bound], worker: usize) -> Vec<Arc<Datagrams>> {
         .collect()
 }
 
-/// Becomes true when the tasks are asked to stop, or their runtime is gone. A worker looks at it
-/// after each few batches, and asking the token itself takes a lock.
+/// Returns a flag that is set when the tasks are stopped or their runtime is dropped. Workers check
+/// it every few batches, because checking the token itself takes a lock.
 fn stop_flag(tasks: &Tasks) -> Arc<AtomicBool> {
     struct Raise(Arc<AtomicBool>);
     impl Drop for Raise {

@@ -1,17 +1,17 @@
-//! Answers the queries that this server's memory cannot, off the worker threads.
+//! The slow path: answers the queries that memory cannot, outside the worker threads.
 //!
-//! A worker hands over the query's octets and where the answer goes; a bounded pool of tasks asks
-//! the static zones and, for what they do not cover, this agent's memory, once the upstream `behind`
-//! it has told what it lacks. Owns the bounds and the deadline; what a zone answers is
-//! `static_zones`. Queries for the `recursors` and open `aliases` have room and deadlines of their own, so
-//! a dead recursor keeps no other name waiting.
+//! A worker passes on the query's bytes and where to send the answer. A bounded pool of tasks tries
+//! the static zones first, and then this agent's memory, once the `upstream` has supplied what was
+//! missing. This module enforces the limits and the deadline. Queries for the `recursors` and
+//! unfinished `aliases` have their own capacity and deadlines, so that a dead recursor does not
+//! delay other names.
 //!
-//! Before a first state is in memory, queries for names wait here for it. Resolvers keep a SERVFAIL
-//! for 5 to 60 s, and stub resolvers that get one may not ask their next server; a second of silence
-//! costs them nothing.
+//! Until the initial state is loaded, queries for names wait here. Resolvers cache a SERVFAIL for 5
+//! to 60 s, and stub resolvers that get one may not try their next server, whereas a second of
+//! silence does no harm.
 //!
-//! **Invariant**: a query that is taken gets a reply within its deadline, if only SERVFAIL; one
-//! that is not taken gets SERVFAIL at once, or nothing before there is a first state.
+//! **Invariant**: an accepted query gets a reply within its deadline, even if only SERVFAIL. A
+//! rejected query gets SERVFAIL immediately, or no reply if the initial state is not loaded yet.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +42,7 @@ use crate::upstream::freshness::Freshness;
 use crate::upstream::{Upstream, UpstreamFacts, WAN_TIME};
 use crate::wire::edns::Code;
 
-/// The door to the slow path; clones lead to the same pool.
+/// A handle to the slow path. Clones share the same pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Slow {
     jobs: mpsc::Sender<(Job, Return)>,
@@ -51,7 +51,7 @@ pub(crate) struct Slow {
     counters: Arc<Counters>,
 }
 
-/// The places of the queries that wait or are worked on.
+/// Permits for the queries that are queued or in progress.
 #[derive(Clone, Debug)]
 struct Rooms {
     own: Arc<Semaphore>,
@@ -68,16 +68,16 @@ impl Rooms {
     }
 }
 
-/// Where an answer goes.
+/// Where to send an answer.
 #[derive(Debug)]
 pub(crate) enum Return {
-    /// Back through the socket that the query came from, from the address that was asked.
+    /// Through the socket that received the query, from the address that it was sent to.
     Datagram(Arc<Datagrams>, Option<Local>),
-    /// To the task of the connection.
+    /// To the task that serves the TCP connection.
     Connection(oneshot::Sender<Vec<u8>>),
 }
 
-/// A query on its way.
+/// A query in the slow path.
 #[derive(Debug)]
 struct Job {
     step: Reply,
@@ -85,31 +85,31 @@ struct Job {
     message: Vec<u8>,
     received: ReceivedQuery,
     since: tokio::time::Instant,
-    /// Held until the query is answered: what bounds the pool.
+    /// Held until the query is answered, which bounds the pool.
     place: Option<OwnedSemaphorePermit>,
 }
 
 /// The sources of the slow path's answers.
 #[derive(Clone, Debug)]
 pub struct Help {
-    /// Zones from files, asked first.
+    /// Zones loaded from files, which are tried first.
     pub zones: StaticZones,
-    /// The recursors, asked for names outside all zones.
+    /// The recursors, for names outside all zones.
     pub recursors: Recursors,
     /// Answers secondary name servers.
     pub primary: Primary,
-    /// The upstream, asked for data that memory lacks.
+    /// The upstream, for data that is missing from memory.
     pub behind: Upstream,
-    /// The other datacenters, asked for their names.
+    /// The remote datacenters, for their names.
     pub datacenters: Datacenters,
-    /// The choices in force, which bound the answers of the zones.
+    /// The current settings, which limit the answers from static zones.
     pub settings: Arc<ArcSwap<Settings>>,
-    /// Tells when there is a first state to answer from.
+    /// Signals when the initial state is loaded.
     pub freshness: Arc<Freshness>,
 }
 
 impl Help {
-    /// Takes a step that is [`Reply::Forward`] or [`Reply::Alias`], and returns the whole answer.
+    /// Performs a [`Reply::Forward`] or [`Reply::Alias`] step, and returns the complete answer.
     pub async fn complete(
         &self,
         memory: &dyn Memory,
@@ -132,7 +132,7 @@ impl Help {
         Box::pin(follower.complete(step, message)).await
     }
 
-    /// Has the primary answer a secondary; gives the messages of the answer.
+    /// Passes a secondary's request to the primary, and returns the stream of response messages.
     pub async fn transfer(
         &self,
         query: &[u8],
@@ -145,7 +145,7 @@ impl Help {
 }
 
 impl From<StaticZones> for Help {
-    /// The zones alone, with default settings, and nothing to wait for.
+    /// Creates sources with only static zones, default settings and nothing to wait for.
     fn from(zones: StaticZones) -> Self {
         let name = "a datacenter and a node may have this name";
         let mut options = Options::new("dc1".parse().expect(name), "n1".parse().expect(name));
@@ -167,7 +167,7 @@ impl From<StaticZones> for Help {
     }
 }
 
-/// The state that the tasks of the pool share.
+/// The state shared by the pool's tasks.
 struct Pool {
     help: Arc<Help>,
     memory: Arc<dyn Memory>,
@@ -187,6 +187,7 @@ impl Slow {
         counters: Arc<Counters>,
         tasks: &Tasks,
     ) -> Self {
+        // Large enough for a job from every permit of both semaphores.
         let (jobs, received) = mpsc::channel(2 * limits.queries_max.max(1));
         let room = || Arc::new(Semaphore::new(limits.queries_max));
         let rooms = Rooms {
@@ -212,9 +213,9 @@ impl Slow {
         }
     }
 
-    /// Takes the message in `buffer` for its next `step`, and returns 0. If there is no room, it leaves
-    /// SERVFAIL there and returns its octets. Before a first state there is none, since the client asks
-    /// again after silence.
+    /// Queues the message in `buffer` for its next `step` and returns 0. If the slow path is full,
+    /// writes SERVFAIL to `buffer` and returns its length. Before the initial state is loaded it
+    /// stays silent instead, so that the client retries.
     pub(crate) fn hand_over(
         &self,
         step: Reply,
@@ -243,7 +244,7 @@ impl Slow {
 
 async fn dispatch(mut jobs: mpsc::Receiver<(Job, Return)>, pool: Arc<Pool>, tasks: Tasks) {
     while let Some((job, to)) = jobs.recv().await {
-        // Bounded by the place that each job holds.
+        // The permit that each job holds bounds the number of tasks.
         tasks.spawn_draining(Arc::clone(&pool).work(job, to));
     }
 }
@@ -264,7 +265,7 @@ impl Pool {
                 let answer = std::mem::take(&mut job.message);
                 return self.send(&job, answer, to);
             }
-            // The rest may have to wait for the recursors, and so takes one of their places.
+            // The remaining step may wait for the recursors, so swap to one of their permits.
             job.place = self.rooms.enter(job.step);
         }
         if job.step == Reply::Transfer {
@@ -280,6 +281,7 @@ impl Pool {
         let completed = self
             .help
             .complete(&*self.memory, job.step, &job.message, &job.received);
+        // Without a permit the step is skipped, and the client gets SERVFAIL.
         let completed = OptionFuture::from(job.place.as_ref().map(|_| completed));
         let answer = self.stopping.run_until_cancelled(completed).await;
         let answer = answer.flatten().flatten();
@@ -289,7 +291,7 @@ impl Pool {
 
     fn send(&self, job: &Job, answer: Vec<u8>, to: Return) {
         match to {
-            // A connection that has gone needs no answer.
+            // A closed connection needs no answer.
             Return::Connection(sender) => drop(sender.send(answer)),
             Return::Datagram(socket, local) => {
                 let row = &self.counters.slow;
@@ -301,7 +303,7 @@ impl Pool {
         }
     }
 
-    /// Answers from the static zones or from memory; gives the next step with its message.
+    /// Answers from the static zones or from memory, and returns the next step with its message.
     async fn ask(&self, job: &Job) -> Result<(Reply, Vec<u8>), Code> {
         let from_zones = async {
             let (_working, settings) = (self.working().await?, self.help.settings.load_full());
@@ -314,7 +316,7 @@ impl Pool {
         if let Some(next) = from_zones.map_err(|_| Code::NoReachableAuthority)?? {
             return Ok(next);
         }
-        // A tenth of the time is kept to answer from memory if the upstream is late.
+        // Reserve a tenth of the time to answer from memory if the upstream times out.
         let limit = job.since + self.deadline * 9 / 10;
         self.help.freshness.loaded_by(limit).await;
         let mut working = Some(self.working().await?);
@@ -344,11 +346,11 @@ impl Pool {
     }
 }
 
-/// SERVFAIL with an extended error for the query of `job`.
+/// Builds a SERVFAIL with an extended error for the query of `job`.
 fn failure(job: &Job, code: Code) -> Vec<u8> {
     let query = &job.message;
     let mut answer = query.clone();
-    // Room for the OPT record, which is longer than the shortest one of a query.
+    // Make space for the OPT record, which is longer than the shortest one in a query.
     answer.resize(query.len() + 32, 0);
     let octets = fail(&mut answer, query.len(), job.step, code);
     answer.truncate(octets);
@@ -356,7 +358,7 @@ fn failure(job: &Job, code: Code) -> Vec<u8> {
 }
 
 /// Overwrites the query or unfinished answer in `buffer[..length]` with SERVFAIL and an extended
-/// error; the octets of the answer.
+/// error, and returns the new length.
 fn fail(buffer: &mut [u8], length: usize, step: Reply, code: Code) -> usize {
     let query = buffer.get(..length).unwrap_or_default();
     let question = question_end(query);
@@ -398,7 +400,7 @@ fn fail(buffer: &mut [u8], length: usize, step: Reply, code: Code) -> usize {
     }
 }
 
-/// Where the one question ends, unless the query is malformed.
+/// Returns the offset at which the single question ends, or `None` if the query is malformed.
 fn question_end(query: &[u8]) -> Option<usize> {
     if query.get(4..6)? != [0, 1] {
         return None;
@@ -415,7 +417,7 @@ fn question_end(query: &[u8]) -> Option<usize> {
     (end <= query.len()).then_some(end)
 }
 
-/// Whether the only record after the question is an OPT record.
+/// Returns whether the only record after the question is an OPT record.
 fn has_opt(query: &[u8], question_end: usize) -> bool {
     let counts = query.get(6..12);
     let record = query.get(question_end..question_end + 3);

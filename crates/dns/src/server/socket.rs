@@ -1,13 +1,14 @@
-//! Binds the sockets of DNS and reads what the kernel dropped from them.
+//! Binds the DNS sockets and reads the kernel's drop counters for them.
 //!
-//! Owns how a socket is made; `server` reads the datagrams and `tcp` the connections.
+//! This module only sets sockets up. `server` reads the datagrams, and `tcp` serves the
+//! connections.
 //!
-//! **Invariant**: the TCP listener of an address is bound before its UDP sockets, and without
-//! `SO_REUSEPORT`. Workers share a UDP port, so two agents could share it without noticing; the
-//! listener is what makes the second one fail.
+//! **Invariant**: an address's TCP listener is bound before its UDP sockets, and without
+//! `SO_REUSEPORT`. Workers share the UDP port, so two agents could share it unnoticed; the listener
+//! makes the second one fail.
 //!
-//! A UDP socket that was handed over is read by all workers, so that none of what waits in it when
-//! the agent stops is lost: the next agent finds it there.
+//! An inherited UDP socket is read by all workers. Queries still queued in it when the agent stops
+//! are not lost, because the next agent inherits them.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -20,29 +21,29 @@ use herald_base::log::optional;
 
 use super::config::Config;
 
-/// A worker blocks in the kernel no longer than this before it looks whether it shall stop.
+/// Maximum time a worker blocks in the kernel before it checks the stop signal.
 pub(crate) const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Ports tried where the system may pick one and UDP finds it taken.
+/// Number of attempts when the system picks the port and it turns out to be taken for UDP.
 const PORT_TRIES: usize = 16;
 
-/// Connections the kernel completes before they are accepted.
+/// Number of connections that the kernel queues before they are accepted.
 const BACKLOG: i32 = 1_024;
 
 /// A socket that could not be bound.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address} port {port} ({transport}): {source}", address = .address.ip(), port = .address.port())]
 pub struct BindError {
-    /// Where.
+    /// The address that could not be bound.
     pub address: SocketAddr,
     /// `udp` or `tcp`.
     pub transport: &'static str,
-    /// Why; `AddrInUse` is another program, or a second agent, on this port.
+    /// The cause. `AddrInUse` means that another program or agent has the port.
     #[source]
     pub source: io::Error,
 }
 
-/// The local address that a datagram was sent to, kept where the socket itself cannot know it.
+/// The destination address of a datagram, recorded for wildcard sockets.
 #[cfg_attr(
     not(target_os = "linux"),
     expect(dead_code, reason = "only Linux tells the address that was asked")
@@ -71,7 +72,7 @@ pub(crate) struct Bound {
     pub(crate) address: SocketAddr,
     /// The TCP listener, in non-blocking mode.
     pub(crate) listener: TcpListener,
-    /// One for each worker. Workers share sockets if fewer were handed over.
+    /// One UDP socket per worker. Workers share sockets if fewer were inherited.
     pub(crate) datagrams: Vec<Arc<Datagrams>>,
 }
 
@@ -128,7 +129,7 @@ fn bind_one(address: SocketAddr, config: &Config, workers: usize) -> Result<Boun
     })
 }
 
-/// Spreads the sockets that were handed over among the workers.
+/// Distributes inherited sockets among the workers.
 fn adopt_all(
     sockets: Vec<UdpSocket>,
     address: SocketAddr,
@@ -140,23 +141,24 @@ fn adopt_all(
     Ok(adopted.into_iter().cycle().take(workers).collect())
 }
 
-/// A UDP socket for each worker, all on one port: the kernel spreads the clients over them.
+/// Binds one UDP socket per worker to the same port. The kernel spreads clients across them.
 fn share_port(
     address: SocketAddr,
     only_v6: bool,
     config: &Config,
     workers: usize,
 ) -> io::Result<Vec<Arc<Datagrams>>> {
-    // A program that holds only the UDP port would share it silently: this bind, which does not
-    // share, finds it.
+    // Another program that holds only the UDP port would share it silently. This exclusive bind
+    // detects it.
     open(address, Type::DGRAM, only_v6)?.bind(&address.into())?;
     (0..workers)
         .map(|_| Datagrams::bind(address, only_v6, config).map(Arc::new))
         .collect()
 }
 
-/// Whether `address` is `::` alone, which means every address of the machine, those of IPv4 too.
-/// Beside an IPv4 address it means those of IPv6, since no two sockets can have the same one.
+/// Returns whether `address` is `::` with no IPv4 address configured, in which case it covers IPv4
+/// too. Alongside an IPv4 address it covers only IPv6, since two sockets cannot bind the same
+/// address.
 fn stands_for_both(address: SocketAddr, config: &Config) -> bool {
     address.ip().is_unspecified() && config.addresses.iter().all(IpAddr::is_ipv6)
 }
@@ -184,15 +186,14 @@ impl Datagrams {
     fn bind(address: SocketAddr, only_v6: bool, config: &Config) -> io::Result<Self> {
         let socket = open(address, Type::DGRAM, only_v6)?;
         socket.set_reuse_port(true)?;
-        // Every option stands before the bind, so that no datagram arrives without its control
-        // messages.
+        // Set all options before binding, so that no datagram arrives without its control messages.
         system::prepare(&socket, address)?;
         socket.bind(&address.into())?;
         config.sockets.store(&socket);
         Self::new(socket.into(), address, config)
     }
 
-    /// Takes over a socket that is bound already.
+    /// Takes over a socket that is already bound.
     fn adopt(socket: UdpSocket, address: SocketAddr, config: &Config) -> io::Result<Self> {
         let socket = Socket::from(socket);
         system::prepare(&socket, address)?;
@@ -217,30 +218,31 @@ impl Datagrams {
         Ok(this)
     }
 
-    /// The socket itself.
+    /// Returns the underlying socket.
     pub(crate) fn socket(&self) -> &UdpSocket {
         &self.socket
     }
 
-    /// Whether the address stands for several, so that a reply must name the one it leaves from.
+    /// Returns whether the socket is bound to a wildcard address, so that replies must set their
+    /// source.
     #[cfg(target_os = "linux")]
     pub(crate) fn is_wildcard(&self) -> bool {
         self.address.ip().is_unspecified()
     }
 
-    /// Whether its addresses are IPv6.
+    /// Returns whether this is an IPv6 socket.
     #[cfg(target_os = "linux")]
     pub(crate) fn is_ipv6(&self) -> bool {
         self.address.is_ipv6()
     }
 
-    /// Bounds what the kernel queues to `octets`, as far as the system allows. Datagrams already
-    /// queued stay.
+    /// Sets the size of the kernel's receive buffer, as far as the system allows. Datagrams that
+    /// are already queued stay.
     pub(crate) fn resize(&self, octets: usize) -> io::Result<()> {
         system::set_receive_buffer(&self.socket, octets)
     }
 
-    /// Sends one datagram to `target`, from `local` where the address is a wildcard; never blocks.
+    /// Sends one datagram to `target`, from `local` on a wildcard socket. Never blocks.
     pub(crate) fn send(
         &self,
         octets: &[u8],
@@ -251,8 +253,8 @@ impl Datagrams {
     }
 }
 
-/// Datagrams that the kernel dropped from `sockets` since they were bound: the queue was full.
-/// 0 where the system does not tell.
+/// Returns how many datagrams the kernel has dropped from `sockets` because their buffer was full,
+/// or 0 if the system does not report it.
 pub(crate) fn kernel_drops(sockets: &[Arc<Datagrams>]) -> u64 {
     let inodes: Vec<u64> = sockets.iter().filter_map(|socket| socket.inode).collect();
     if inodes.is_empty() {
@@ -265,7 +267,7 @@ pub(crate) fn kernel_drops(sockets: &[Arc<Datagrams>]) -> u64 {
         .sum()
 }
 
-/// Sums the last column of the lines whose tenth is one of `inodes` (proc(5)).
+/// Sums the last column of the lines whose tenth column is one of `inodes` (proc(5)).
 fn drops_in(table: &str, inodes: &[u64]) -> u64 {
     let mut sum = 0;
     for line in table.lines().skip(1) {
@@ -282,8 +284,8 @@ fn drops_in(table: &str, inodes: &[u64]) -> u64 {
 }
 
 impl Local {
-    /// From the address of a received packet; the interface matters for link-local ones only,
-    /// elsewhere the route decides.
+    /// Creates the address of a received IPv6 packet. The interface is retained only for link-local
+    /// addresses; otherwise the route decides.
     #[cfg(target_os = "linux")]
     pub(crate) fn v6(address: Ipv6Addr, interface: u32) -> Self {
         let scoped = address.is_unicast_link_local();
@@ -293,7 +295,7 @@ impl Local {
 
 #[cfg(target_os = "linux")]
 pub(crate) mod system {
-    //! What Linux offers beyond plain sockets.
+    //! Linux-specific socket features.
 
     use std::io::{self, IoSlice};
     use std::net::{SocketAddr, UdpSocket};
@@ -307,7 +309,7 @@ pub(crate) mod system {
 
     use super::Local;
 
-    /// The control message that sets the address a datagram leaves from.
+    /// The control message that sets a datagram's source address.
     #[derive(Clone, Copy, Debug)]
     pub(crate) enum PacketInfo {
         /// ip(7), `IP_PKTINFO`.
@@ -317,7 +319,7 @@ pub(crate) mod system {
     }
 
     impl PacketInfo {
-        /// As nix wants it.
+        /// Converts to nix's representation.
         pub(crate) fn control_message(&self) -> ControlMessage<'_> {
             match self {
                 Self::V4(info) => ControlMessage::Ipv4PacketInfo(info),
@@ -359,7 +361,7 @@ pub(crate) mod system {
         Ok(())
     }
 
-    /// Above the system's limit only a privileged process gets what it asks for.
+    /// Only a privileged process may exceed the system's limit, so fall back to the capped option.
     pub(super) fn set_receive_buffer(socket: &UdpSocket, octets: usize) -> io::Result<()> {
         if setsockopt(socket, sockopt::RcvBufForce, &octets).is_err() {
             setsockopt(socket, sockopt::RcvBuf, &octets)?;
@@ -367,7 +369,7 @@ pub(crate) mod system {
         Ok(())
     }
 
-    /// Finds the socket in `/proc/net/udp`.
+    /// Returns the inode that identifies the socket in `/proc/net/udp`.
     pub(super) fn inode(socket: &UdpSocket) -> Option<u64> {
         let fd: RawFd = socket.as_raw_fd();
         let link = std::fs::read_link(format!("/proc/self/fd/{fd}")).ok()?;
@@ -397,7 +399,8 @@ pub(crate) mod system {
 
 #[cfg(not(target_os = "linux"))]
 mod system {
-    //! Plain sockets: no time stamps, and replies leave from the address that the route gives.
+    //! Portable sockets: there are no timestamps, and the route picks the source address of
+    //! replies.
 
     use std::io;
     use std::net::{SocketAddr, UdpSocket};
@@ -483,7 +486,7 @@ mod tests {
 
     #[test]
     fn a_program_on_the_udp_port_alone_is_found() {
-        // An address of its own: on the usual one, somebody's connection may have the port over TCP.
+        // Use a dedicated address: on 127.0.0.1 an unrelated TCP connection may have the same port.
         let other = UdpSocket::bind("127.0.0.97:0").unwrap();
         let port = other.local_addr().unwrap().port();
         let error = bind(&config(&["127.0.0.97"], port), 1).unwrap_err();

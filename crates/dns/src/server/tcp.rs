@@ -1,10 +1,11 @@
-//! DNS over TCP: length-prefixed messages, any number on a connection (RFC 7766).
+//! DNS over TCP: any number of length-prefixed messages per connection (RFC 7766).
 //!
-//! Owns framing, time-outs and the number of connections; what the answer is comes from the same
-//! [`Handler`] as for datagrams. An answer that may wait for a recursor lets later ones pass (§6.2.1.1).
+//! This module handles framing, timeouts and connection limits. Answers come from the same
+//! [`Handler`] as for UDP. Later answers may overtake one that is waiting for a recursor
+//! (§6.2.1.1).
 //!
-//! **Invariants**: a connection holds no more than one incomplete query and [`FLUSH_OCTETS`] plus
-//! one answer; a peer that stalls, in either direction, is closed within the limits of `Config`.
+//! **Invariants**: a connection buffers at most one incomplete query, and [`FLUSH_OCTETS`] plus one
+//! answer. A peer that stalls in either direction is disconnected within the limits of `Config`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -35,19 +36,19 @@ use crate::handler::{Handler, ReceivedQuery, Reply, Transport};
 use crate::wire::encode::rtype;
 use crate::wire::question::HEADER_OCTETS;
 
-/// Answers are written once they take this much, or when no further query is at hand.
+/// Buffered answers are flushed when they reach this size, or when no further query is ready.
 const FLUSH_OCTETS: usize = 16 * 1024;
 
-/// Octets read at a time; most queries fit many times over.
+/// Bytes to read at a time, enough for many typical queries.
 const READ_OCTETS: usize = 2 * 1024;
 
-/// Longest time for which a query holds up those behind it. A static alias may wait for a recursor.
+/// Maximum time for which a query delays the ones after it. A static alias may wait for a recursor.
 const IN_ORDER_WAIT: Duration = Duration::from_millis(250);
 
-/// How long accepting rests after an error: descriptors are short, and others shall free some.
+/// Delay after a failed accept, which gives others time to free file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The state that all connections share.
+/// The state shared by all connections.
 pub(crate) struct Server<H> {
     desks: Arc<Desks<H>>,
     limits: TcpLimits,
@@ -65,24 +66,25 @@ struct Connection<H> {
     peer: SocketAddr,
     incoming: Vec<u8>,
     outgoing: Vec<u8>,
-    /// Answers that may wait for a recursor, with the times of their queries. The slow path bounds them.
+    /// Answers that may be waiting for a recursor, with their queries' arrival times. The slow path
+    /// bounds their number.
     pending: FuturesUnordered<BoxFuture<'static, (Option<Vec<u8>>, Instant)>>,
 }
 
-/// The connection's step after the handler has seen a query.
+/// What the connection does after the handler has seen a query.
 enum Next {
-    /// The message was no query.
+    /// The message was not a query.
     Nothing,
     Answered,
-    /// The slow path answers, before the next query is looked at unless that takes [`IN_ORDER_WAIT`].
+    /// Wait for the slow path before handling the next query, for at most [`IN_ORDER_WAIT`].
     Wait(oneshot::Receiver<Vec<u8>>),
-    /// The slow path answers, and later queries may pass.
+    /// The slow path answers, and later queries may overtake it.
     Defer(oneshot::Receiver<Vec<u8>>),
     /// The primary answers this query, with any number of messages.
     Transfer(Vec<u8>),
 }
 
-/// A reason to close the connection; the peer is not told.
+/// Why a connection is closed. The peer is not notified.
 #[derive(Debug, thiserror::Error)]
 enum CloseReason {
     #[error("the peer closed, or failed: {0}")]
@@ -96,7 +98,7 @@ enum CloseReason {
 }
 
 impl<H: Handler> Server<H> {
-    /// Connections that are answered at `desks`.
+    /// Creates a server that answers with `handlers`.
     pub(crate) fn new(
         limits: TcpLimits,
         desks: Arc<Desks<H>>,
@@ -116,7 +118,7 @@ impl<H: Handler> Server<H> {
         })
     }
 
-    /// Accepts until the agent stops.
+    /// Accepts connections until the agent stops.
     pub(crate) async fn accept(self: Arc<Self>, listener: TcpListener, tasks: Tasks) {
         loop {
             match listener.accept().await {
@@ -146,7 +148,7 @@ impl<H: Handler> Server<H> {
             outgoing: Vec::new(),
             pending: FuturesUnordered::new(),
         };
-        // The connection sees the stop signal itself, and finishes the answers it has begun.
+        // The connection watches the stop signal itself, and finishes the answers in flight.
         tasks.spawn_draining(connection.run(place));
     }
 }
@@ -155,11 +157,11 @@ impl<H: Handler> Connection<H> {
     async fn run(mut self, _place: Place) {
         let server = Arc::clone(&self.server);
         server.counters.connections.inc();
-        // Answers go out whole, so there is nothing to wait for.
+        // Answers are written whole, so Nagle's algorithm would only add delay.
         let _ = self.stream.set_nodelay(true);
         let Err(closed) = self.serve().await;
-        // A client that has only stopped sending still waits for its answers. After a failed write, the
-        // stream may end within a message.
+        // A client that has only closed its sending side still expects its answers. After a failed
+        // write, though, the stream may end in the middle of a message, so nothing more is sent.
         while self.outgoing.is_empty()
             && let Some((answer, start)) = self.pending.next().await
         {
@@ -174,19 +176,20 @@ impl<H: Handler> Connection<H> {
 
     async fn serve(&mut self) -> Result<std::convert::Infallible, CloseReason> {
         let limits = self.server.limits.clone();
-        // When the connection has been idle for too long.
+        // When the connection counts as idle for too long.
         let mut until = clock::now() + limits.first_octet;
         loop {
             self.read(until).await?;
             let mut whole = clock::now() + limits.message;
-            // An idle connection holds no memory, one with part of a message has until `whole`.
+            // A partial message must be completed by `message_deadline`. An idle connection holds
+            // no buffer.
             while !self.incoming.is_empty() {
                 let before = self.incoming.len();
                 if self.answer_complete().await? {
                     until = clock::now() + limits.idle;
                 }
                 if self.incoming.len() < before {
-                    // What is left belongs to a later message, with a time of its own.
+                    // The remainder belongs to a later message, which gets its own deadline.
                     whole = clock::now() + limits.message;
                 }
                 if self.incoming.is_empty() {
@@ -198,7 +201,7 @@ impl<H: Handler> Connection<H> {
         }
     }
 
-    /// Reads some octets, and sends the pending answers that arrive meanwhile.
+    /// Reads some bytes, and meanwhile sends any pending answers that complete.
     async fn read(&mut self, until: Instant) -> Result<(), CloseReason> {
         let missing = missing(&self.incoming).max(1);
         self.incoming
@@ -221,7 +224,8 @@ impl<H: Handler> Connection<H> {
         }
     }
 
-    /// Answers every complete message at hand and keeps the rest; whether there was an answer.
+    /// Answers every complete message in the buffer and retains the rest. Returns whether any was
+    /// answered.
     async fn answer_complete(&mut self) -> Result<bool, CloseReason> {
         let mut answered = false;
         let mut at = 0;
@@ -241,12 +245,13 @@ impl<H: Handler> Connection<H> {
                 self.flush().await?;
             }
         };
+        // Send the answers so far, even if a bad message closes the connection.
         self.incoming.drain(..at);
         self.flush().await?;
         outcome.map(|()| answered)
     }
 
-    /// Answers one query, which stands in `incoming`; whether it has or will have an answer.
+    /// Answers the query at `range` of `incoming`. Returns whether it has or will get an answer.
     async fn answer(&mut self, range: std::ops::Range<usize>) -> Result<bool, CloseReason> {
         let server = Arc::clone(&self.server);
         let row = &server.counters.tcp;
@@ -306,13 +311,14 @@ impl<H: Handler> Connection<H> {
         Ok(true)
     }
 
-    /// Has an answer sent whenever it arrives (RFC 7766 §7).
+    /// Arranges for an answer to be sent whenever it arrives (RFC 7766 §7).
     fn defer(&mut self, answer: oneshot::Receiver<Vec<u8>>, start: Instant) {
         self.pending
             .push(answer.map(move |it| (it.ok(), start)).boxed());
     }
 
-    /// Sends the messages of a zone transfer as the peer takes them. They count as one answer.
+    /// Sends the messages of a zone transfer as fast as the peer reads them. They count as one
+    /// answer.
     async fn transfer(
         &mut self,
         query: &[u8],
@@ -356,13 +362,13 @@ impl<H: Handler> Connection<H> {
     }
 }
 
-/// The first message of `octets`, once it is complete.
+/// Returns the first message in the buffer, if it is complete.
 fn message(octets: &[u8]) -> Option<&[u8]> {
     let (length, rest) = octets.split_first_chunk()?;
     rest.get(..usize::from(u16::from_be_bytes(*length)))
 }
 
-/// Octets that the first message lacks.
+/// Returns how many more bytes the first message needs.
 fn missing(octets: &[u8]) -> usize {
     match octets.split_first_chunk() {
         Some((length, rest)) => usize::from(u16::from_be_bytes(*length)).saturating_sub(rest.len()),
@@ -370,13 +376,13 @@ fn missing(octets: &[u8]) -> usize {
     }
 }
 
-/// Appends an answer, and counts it.
+/// Appends an answer and records it in the metrics.
 fn push(outgoing: &mut Vec<u8>, answer: &[u8], row: &Row, start: Instant) {
     frame(outgoing, answer);
     row.answer(answer, clock::now() - start, Count::add_shared);
 }
 
-/// Appends a message with its length.
+/// Appends a message with its length prefix.
 fn frame(outgoing: &mut Vec<u8>, message: &[u8]) {
     if let Ok(length) = u16::try_from(message.len()) {
         outgoing.extend_from_slice(&length.to_be_bytes());

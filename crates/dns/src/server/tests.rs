@@ -1,6 +1,6 @@
-//! The engine through real sockets, with handlers that need no catalog.
+//! Tests the engine through real sockets, with handlers that need no catalog.
 //!
-//! Long, since datagrams, TCP, the slow path and zones share one running engine and its clients.
+//! Long, since the UDP, TCP, slow path and zone tests share one engine fixture and its clients.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -20,7 +20,7 @@ use crate::handler::{QuerySummary, ReceivedQuery, Reply, Transport};
 use crate::server::config::{SlowLimits, TcpLimits};
 use crate::{StaticZones, UpstreamFacts};
 
-/// Says yes to everything: the query comes back as a response.
+/// Echoes each query as a response.
 struct Identity;
 
 impl Handler for Identity {
@@ -33,7 +33,7 @@ impl Handler for Identity {
     }
 }
 
-/// Hands everything to the slow path; alone it answers YXDOMAIN to what is longer than 20 octets.
+/// Defers everything to the slow path, where it answers YXDOMAIN to queries of at least 20 bytes.
 struct Hand;
 
 impl Handler for Hand {
@@ -56,7 +56,7 @@ impl Handler for Hand {
     }
 }
 
-/// Leaves everything to the slow path, whose answers are stale; asked for SRV, whatever it is.
+/// Defers everything to the slow path and marks its answers as stale. Reports every query as SRV.
 #[derive(Default)]
 struct Stale(QuerySummary);
 
@@ -86,7 +86,7 @@ impl Handler for Stale {
     }
 }
 
-/// Waits for leave before it answers as [`Identity`].
+/// Blocks until it is released, then answers like [`Identity`].
 struct Gate {
     met: SyncSender<()>,
     leave: Arc<Mutex<Receiver<()>>>,
@@ -100,7 +100,7 @@ impl Handler for Gate {
     }
 }
 
-/// Takes a millisecond for each query.
+/// Takes a millisecond per query.
 struct Toil;
 
 impl Handler for Toil {
@@ -110,7 +110,7 @@ impl Handler for Toil {
     }
 }
 
-/// Panics at the message id 13, and would go on to panic for ever after.
+/// Panics on message id 13, and on every query after that.
 #[derive(Default)]
 struct Fragile {
     broken: bool,
@@ -165,7 +165,8 @@ impl Running {
         client(self.address())
     }
 
-    /// The counts, once those of the last batch are in: they follow its answers.
+    /// Returns the totals once they include the last batch, which is counted after its answers are
+    /// sent.
     fn settled(&self) -> Totals {
         let start = clock::monotonic();
         loop {
@@ -191,7 +192,7 @@ impl Running {
     }
 }
 
-/// A socket that takes answers from `server` alone.
+/// Returns a socket that accepts answers only from `server`.
 fn client(server: SocketAddr) -> UdpSocket {
     let any = if server.is_ipv6() {
         "[::]:0"
@@ -234,7 +235,7 @@ fn read_framed(stream: &mut TcpStream) -> Vec<u8> {
     answer
 }
 
-/// Whether the peer has closed, within the read time-out.
+/// Returns whether the peer closes the connection within the read timeout.
 fn is_closed(stream: &mut TcpStream) -> bool {
     match stream.read(&mut [0; 1]) {
         Ok(octets) => octets == 0,
@@ -247,7 +248,7 @@ fn assert_answers(address: SocketAddr, id: u16) {
     assert_eq!(answer[..3], [id.to_be_bytes().as_slice(), &[0x80]].concat());
 }
 
-/// Every test of datagrams also runs without batched calls.
+/// Runs a UDP test with and without batched system calls.
 fn both(test: impl Fn(Config)) {
     for batching in [true, false] {
         test(Config {
@@ -310,7 +311,7 @@ async fn an_ipv6_wildcard_socket_replies_from_the_address_that_was_asked() {
     });
     let port = running.address().port();
     assert_answers(SocketAddr::new("::1".parse().unwrap(), port), 2);
-    // Alone it stands for IPv4 too.
+    // On its own, `::` covers IPv4 too.
     for host in ["127.0.0.1", "127.0.0.5"] {
         let address = SocketAddr::new(host.parse().unwrap(), port);
         assert_answers(address, 3);
@@ -347,7 +348,7 @@ async fn one_batch_may_hold_queries_to_many_addresses() {
             ))
         })
         .collect();
-    // While the first is held, the others queue up and make one batch.
+    // While the first query is held, the others queue up and form one batch.
     clients[0].send(&query(0)).unwrap();
     met.recv().unwrap();
     for id in 1..27 {
@@ -388,7 +389,7 @@ async fn a_query_that_waited_long_alone_is_answered() {
         ..config()
     });
     let client = running.client();
-    // One query is in hand and two are queued when time stands still for longer than the deadline.
+    // One query is in the handler and two are queued while the worker stalls past the deadline.
     client.send(&query(1)).unwrap();
     met.recv().unwrap();
     client.send(&query(2)).unwrap();
@@ -585,7 +586,7 @@ mod tcp {
         let mut stream = running.connect();
         stream.write_all(&[0, 100, 1, 2, 3]).unwrap();
         assert!(is_closed(&mut stream));
-        // One octet at a time, for ever: at some time it cannot be written any more.
+        // One byte at a time, forever: eventually the write fails.
         let mut stream = running.connect();
         stream.write_all(&[0xff]).unwrap();
         while stream.write_all(&[0xff]).is_ok() {
@@ -602,7 +603,7 @@ mod tcp {
             ..TcpLimits::default()
         });
         let mut stream = running.connect();
-        // From now on the server always holds a part of a message.
+        // From now on the server always holds a partial message.
         let octets = framed(&query(7));
         let (head, tail) = octets.split_at(5);
         stream.write_all(head).unwrap();
@@ -775,7 +776,7 @@ mod slow {
         );
         running.stop().await;
         std::fs::remove_dir_all(directory).unwrap();
-        // One in a foreign network gets no long datagram.
+        // A client outside the local networks gets no large datagram.
         let octets = question("big.limits.test.", RecordType::A, Some(4_096));
         let settings = Help::from(zones.clone()).settings.load_full();
         for (client, truncated) in [("127.0.0.1", false), ("192.0.2.1", true)] {
@@ -891,7 +892,8 @@ mod slow {
 mod first_state {
     use super::*;
 
-    /// An engine whose memory is still empty, and what tells when it is not.
+    /// Starts an engine with no state loaded, and returns it with the `Freshness` that marks it as
+    /// loaded.
     fn begin_empty(config: &Config) -> (Running, Arc<Freshness>) {
         let freshness = Arc::new(Freshness::new());
         let help = Help {
@@ -910,7 +912,7 @@ mod first_state {
         client.send(&long).unwrap();
         let mut stream = running.connect();
         stream.write_all(&framed(&long)).unwrap();
-        // Nothing comes before it.
+        // No answer arrives before the state is loaded.
         client
             .set_read_timeout(Some(Duration::from_millis(50)))
             .unwrap();
@@ -938,7 +940,7 @@ mod first_state {
         while running.handle.totals().received == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        // The worker is done with it once it takes the next one.
+        // The worker has finished the first query once it receives the next one.
         client.send(&query(2)).unwrap();
         while running.handle.totals().received == 1 {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -1007,7 +1009,7 @@ mod zones {
     }
 }
 
-/// An empty directory of its own for a test.
+/// Creates an empty directory for one test.
 fn tempfile(name: &str) -> std::path::PathBuf {
     let unique = format!("herald-{name}-{}", uuid::Uuid::new_v4());
     let directory = std::env::temp_dir().join(unique);

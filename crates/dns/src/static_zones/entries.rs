@@ -1,30 +1,30 @@
-//! Cuts a zone file into its entries (RFC 1035 §5.1), and keeps the line of each.
+//! Splits a zone file into entries (RFC 1035 §5.1), recording the line of each.
 //!
-//! Owns lines, comments, parentheses and quotes; `records` reads what the words mean.
+//! This module handles lines, comments, parentheses and quotes. `records` interprets the words.
 
-/// Longest line, in octets. No record's text needs more than a few hundred.
+/// Maximum line length. No record needs more than a few hundred bytes.
 const LINE_OCTETS_MAX: usize = 4_095;
 
-/// The reason for which a file is no zone.
+/// Why a file is not a valid zone.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {
-    /// The line at fault, counted from 1; none if the whole file is at fault.
+    /// The offending line, counted from 1, or `None` if the error concerns the whole file.
     pub(super) line: Option<usize>,
     pub(super) reason: String,
 }
 
 /// One directive or record.
 pub(super) struct Entry<'a> {
-    /// The line on which it begins.
+    /// The line on which it starts.
     pub(super) line: usize,
-    /// Whether it begins with a blank, and so has the name of the record before it.
+    /// Whether it starts with whitespace, and so inherits the previous record's name.
     pub(super) is_indented: bool,
     /// Its words, at least one. Quoted words keep their quotes.
     pub(super) words: Vec<&'a str>,
 }
 
 impl Refusal {
-    /// Blames one line.
+    /// Creates an error for one line.
     pub(super) fn at(line: usize, reason: impl Into<String>) -> Self {
         Self {
             line: Some(line),
@@ -32,7 +32,7 @@ impl Refusal {
         }
     }
 
-    /// Blames the whole file.
+    /// Creates an error for the whole file.
     pub(super) fn of_file(reason: impl Into<String>) -> Self {
         Self {
             line: None,
@@ -41,7 +41,8 @@ impl Refusal {
     }
 }
 
-/// Hands each entry of `file` to `take`, in order. A reason that `take` gives gets the entry's line.
+/// Passes each entry of `file` to `visit`, in order. An error from `visit` is attributed to the
+/// entry's line.
 pub(super) fn for_each(
     file: &[u8],
     mut take: impl FnMut(&Entry<'_>) -> Result<(), String>,
@@ -52,7 +53,7 @@ pub(super) fn for_each(
         is_indented: false,
         words: Vec::new(),
     };
-    // The line of the parenthesis that is open. The entry goes on until that closes.
+    // The line of the open parenthesis, if any. The entry continues until it is closed.
     let mut open = None;
     for (octets, line) in file.split(|octet| *octet == b'\n').zip(1..) {
         let mut rest = text_of(octets, line)?;
@@ -86,7 +87,7 @@ fn text_of(octets: &[u8], line: usize) -> Result<&str, Refusal> {
     str::from_utf8(octets).map_err(|_| Refusal::at(line, "the line is not UTF-8"))
 }
 
-/// Takes a word or a parenthesis from the front of `rest`; a comment ends the line.
+/// Takes a word or a parenthesis from the front of `rest`. A comment ends the line.
 fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, &'static str> {
     let text = rest.trim_start();
     let ends_word = |it: char| it.is_whitespace() || matches!(it, ';' | '(' | ')');
@@ -97,7 +98,7 @@ fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, &'static str> {
         Some(_) => text.find(ends_word).unwrap_or(text.len()),
     };
     let (word, after) = text.split_at(length);
-    // hickory knows no escapes outside quotes: it would cut the word here.
+    // hickory does not support escapes outside quotes, and would split the word here.
     if word.ends_with('\\') {
         return Err("a word with an escaped blank, semicolon or parenthesis needs quotes");
     }
@@ -105,13 +106,13 @@ fn next_word<'a>(rest: &mut &'a str) -> Result<Option<&'a str>, &'static str> {
     Ok(Some(word))
 }
 
-/// Measures the quoted word at the front of `text`, with both quotes.
+/// Returns the length of the quoted word at the front of `text`, including both quotes.
 fn quoted_length(text: &str) -> Result<usize, &'static str> {
     let mut is_escaped = false;
     for (at, octet) in text.bytes().enumerate().skip(1) {
         match (octet, is_escaped) {
             (b'"', false) => return Ok(at + 1),
-            // hickory turns these into other characters than RFC 1035 §5.1 says.
+            // hickory decodes these differently from RFC 1035 §5.1.
             (b'0'..=b'9', true) => return Err("an escape of the form \\DDD is not supported"),
             _ => is_escaped = octet == b'\\' && !is_escaped,
         }

@@ -1,10 +1,10 @@
-//! Static zones: RFC 1035 §5 master files, loaded at start and served on the slow path.
+//! Static zones: RFC 1035 §5 master files, loaded at startup and served on the slow path.
 //!
-//! A directory holds a file for each zone, `<origin>.zone`. `entries` cuts a file into directives and
-//! records, `records` parses those, and `zone` looks names up.
+//! A directory holds one file per zone, `<origin>.zone`. `entries` splits a file into directives
+//! and records, `records` parses them, and `zone` looks up names.
 //!
-//! **Invariant**: what the parser cannot digest is refused before or while it parses; a bad file
-//! is an error at start and never a panic.
+//! **Invariant**: input that the parser cannot handle is rejected before or during parsing. A bad
+//! file is a startup error, never a panic.
 
 use std::collections::HashMap;
 use std::io;
@@ -27,10 +27,10 @@ mod records;
 mod tests;
 mod zone;
 
-/// Ending of a zone file's name.
+/// The file name extension of zone files.
 const EXTENSION: &str = "zone";
 
-/// Longest file.
+/// Maximum size of a zone file.
 const FILE_OCTETS_MAX: u64 = 64 * 1024 * 1024;
 
 /// The loaded zones. Clones share them.
@@ -41,7 +41,7 @@ pub struct StaticZones {
     origins: Vec<String>,
 }
 
-/// Why zones were not loaded. Nothing of the directory is served then.
+/// Why zones could not be loaded. No zone from the directory is served in that case.
 #[derive(Debug, thiserror::Error)]
 pub enum ZonesError {
     /// The directory or a file cannot be read.
@@ -49,17 +49,17 @@ pub enum ZonesError {
     Read {
         /// The directory or file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// A file is not a zone.
+    /// A file is not a valid zone.
     #[error("bad zone file {path}{line}: {reason}", path = .path.display(),
         line = .line.map(|line| format!(":{line}")).unwrap_or_default())]
     Bad {
         /// The file.
         path: PathBuf,
-        /// The line at fault, counted from 1; none if the whole file is at fault.
+        /// The offending line, counted from 1, or `None` if the error concerns the whole file.
         line: Option<usize>,
         /// What is wrong with it.
         reason: String,
@@ -67,17 +67,17 @@ pub enum ZonesError {
 }
 
 impl StaticZones {
-    /// No zones.
+    /// Returns an empty set of zones.
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// Loads every `<origin>.zone` of `directory`; other files are left alone. Reads files, so
-    /// not for async code.
+    /// Loads every `<origin>.zone` in `directory`, ignoring other files. Does blocking I/O, so it
+    /// must not be called from async code.
     ///
     /// # Errors
-    /// The directory or a zone file cannot be read, or a zone file is malformed: it names file,
-    /// line and reason.
+    /// [`ZonesError`] if the directory or a zone file cannot be read, or a zone file is malformed.
+    /// It names the file, line and reason.
     pub fn load(directory: &Path) -> Result<Self, ZonesError> {
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(directory).map_err(unreadable(directory))? {
@@ -103,14 +103,14 @@ impl StaticZones {
         })
     }
 
-    /// Names of the zones, fully qualified and in lower case, like `example.`: what goes to
-    /// `slow_zones` of the answers' settings.
+    /// Returns the zone names, fully qualified and in lower case, like `example.`, for
+    /// `static_zones` in the answer options.
     pub fn origins(&self) -> &[String] {
         &self.origins
     }
 
-    /// Answers `query`, and returns the next step with its message. `None` if the name is not of a
-    /// static zone, or the query is malformed.
+    /// Answers `query`, and returns the next step with its message. Returns `None` if the name is
+    /// not in a static zone, or the query is malformed.
     pub fn answer(
         &self,
         query: &[u8],
@@ -151,7 +151,7 @@ impl StaticZones {
         Some((Reply::Send(bytes.len()), bytes))
     }
 
-    /// Looks `question` up in the longest zone that has its name.
+    /// Looks up `question` in the longest zone that contains its name.
     pub(super) fn lookup(&self, question: &Query) -> Option<Message> {
         let (name, query_type) = (&question.name, question.query_type);
         let depths = (0..=name.iter().count()).rev();
@@ -163,7 +163,7 @@ impl StaticZones {
     }
 }
 
-/// Reads the zone that the file at `path` is named after.
+/// Loads the zone file at `path`, whose name gives the origin.
 fn read(path: &Path) -> Result<(Name, Zone), ZonesError> {
     let bad = |Refusal { line, reason }| ZonesError::Bad {
         path: path.to_owned(),

@@ -1,10 +1,10 @@
-//! Makes a zone of the entries of a file.
+//! Builds a zone from the entries of a file.
 //!
-//! hickory parses names, TTLs, types and data. It gets one record at a time, because its errors
-//! name no line, and because it skips some faults when it reads a whole file.
+//! hickory parses names, TTLs, types and data. It is given one record at a time, because its errors
+//! have no line numbers, and because it skips some errors when it reads a whole file.
 //!
-//! **Invariant**: each record of the file is in the zone, or the file is refused. Records with the
-//! same name, type and data are one (RFC 2181 §5).
+//! **Invariant**: every record of the file ends up in the zone, or the file is rejected. Records
+//! with the same name, type and data are merged (RFC 2181 §5).
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::str::FromStr;
@@ -18,13 +18,13 @@ use hickory_server::zone_handler::{AxfrPolicy, ZoneType};
 use super::entries::{self, Entry, Refusal};
 use super::zone::Zone;
 
-/// The reason against a first record that begins with a blank.
+/// The error for a first record that starts with whitespace.
 pub(super) const NO_NAME: &str = "the first record has no name: its line begins with a blank";
 
-/// The reason against a first record without a TTL.
+/// The error for a first record without a TTL.
 pub(super) const NO_TTL: &str = "the record has no TTL, and no $TTL comes before it";
 
-/// Reads `file` as the zone `apex`.
+/// Parses `file` as the zone `apex`.
 pub(super) fn read(apex: &Name, file: &[u8]) -> Result<Zone, Refusal> {
     let mut reader = Reader {
         zone: InMemoryZoneHandler::empty(apex.clone(), ZoneType::Primary, AxfrPolicy::Deny),
@@ -43,7 +43,7 @@ pub(super) fn read(apex: &Name, file: &[u8]) -> Result<Zone, Refusal> {
         let reason = format!("an SOA record must be present at {apex}");
         return Err(Refusal::of_file(reason));
     }
-    // hickory's own lookup departs from the RFCs for wildcards, delegations and denials.
+    // hickory's own lookup deviates from the RFCs for wildcards, delegations and negative answers.
     let sets = reader.zone.records_get_mut().values();
     let records = sets.flat_map(|set| set.records_without_rrsigs().cloned());
     Ok(Zone::new(apex.clone(), records))
@@ -53,10 +53,10 @@ pub(super) fn read(apex: &Name, file: &[u8]) -> Result<Zone, Refusal> {
 struct Reader<'a> {
     zone: InMemoryZoneHandler,
     apex: &'a Name,
-    /// The name that relative names end in.
+    /// The origin that is appended to relative names.
     origin: Name,
     default_ttl: Option<u32>,
-    /// Name and TTL of the record before.
+    /// The name and TTL of the previous record.
     previous: Option<(Name, u32)>,
 }
 
@@ -70,14 +70,15 @@ impl Reader<'_> {
         };
         let (ttl, record_type, fields) = ttl_and_type(rest)?;
         let data = data(record_type, fields, &self.origin)?;
-        // RFC 2308 §4 has $TTL stand in for a missing TTL; without it RFC 1035 §5.1 takes the last.
+        // A missing TTL defaults to $TTL (RFC 2308 §4), or else to the previous one
+        // (RFC 1035 §5.1).
         let last_ttl = self.previous.as_ref().map(|(_, ttl)| *ttl);
         let ttl = ttl.or(self.default_ttl).or(last_ttl).ok_or(NO_TTL)?;
         self.previous = Some((name.clone(), ttl));
         self.insert(Record::from_rdata(name, ttl, data))
     }
 
-    /// Follows a directive.
+    /// Applies a directive.
     fn direct(&mut self, directive: &str, values: &[&str]) -> Result<(), String> {
         match (directive.to_ascii_uppercase().as_str(), values) {
             ("$ORIGIN", [value]) => self.origin = name(value, None)?,
@@ -107,14 +108,14 @@ impl Reader<'_> {
                 .any(|it| it.data == record.data);
             match record_type {
                 _ if is_copy && record_type != RecordType::SOA => return Ok(()),
-                // A name has one of these; hickory would keep either and drop the other.
+                // A name may have only one of these, and hickory would silently drop the other.
                 RecordType::SOA | RecordType::CNAME => {
                     return Err(format!("{name} has a second {record_type} record"));
                 }
                 _ => {}
             }
         }
-        // Of hickory's reasons to refuse a record, only RFC 1034 §3.6.2 is left.
+        // The only remaining reason for hickory to reject a record is RFC 1034 §3.6.2.
         if !self.zone.upsert_mut(record, 0) {
             return Err(format!("{name} has a CNAME beside other data"));
         }
@@ -129,7 +130,7 @@ fn name(word: &str, origin: Option<&Name>) -> Result<Name, String> {
     Ok(name)
 }
 
-/// Reads the words after a record's name up to its type. Returns the fields of its data too.
+/// Parses the words between a record's name and its data, and also returns the data fields.
 fn ttl_and_type<'a>(
     mut words: &'a [&'a str],
 ) -> Result<(Option<u32>, RecordType, &'a [&'a str]), String> {
@@ -154,10 +155,10 @@ fn ttl_and_type<'a>(
     Err("the record has no type".to_owned())
 }
 
-/// Has hickory parse the data of one record.
+/// Parses the data of one record with hickory.
 fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData, String> {
     let bad = |reason: String| format!("bad {record_type} record {:?}: {reason}", fields.join(" "));
-    // hickory parses this draft type, which no resolver knows.
+    // hickory parses this draft type, which no resolver supports.
     if record_type == RecordType::ANAME {
         return Err("ANAME is not supported: use a CNAME, or addresses".to_owned());
     }
@@ -169,11 +170,12 @@ fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData
     }
     let mut line = format!("@ 0 {record_type}");
     for field in fields {
-        // hickory knows quotes only outside parentheses, and takes `@` and `$` as data only inside.
+        // hickory accepts quotes only outside parentheses, and treats `@` and `$` as data only
+        // inside.
         if field.starts_with('"') {
             line.extend([" ", field]);
         } else if *field == "@" && has_names(record_type) {
-            // RFC 1035 §5.1: this is the origin. hickory knows that only for a record's own name.
+            // RFC 1035 §5.1: `@` is the origin. hickory supports that only for a record's own name.
             line.extend([" ", &origin.to_ascii()]);
         } else {
             line.extend([" (", field, ")"]);
@@ -185,18 +187,18 @@ fn data(record_type: RecordType, fields: &[&str], origin: &Name) -> Result<RData
         .values()
         .find_map(|set| set.records_without_rrsigs().next());
     let data = &record.ok_or("the parser found no record")?.data;
-    // Data that cannot be encoded, such as too long a string, would fail each answer.
+    // Data that cannot be encoded, such as an overlong string, would make every answer fail.
     data.to_bytes().map_err(|error| bad(error.to_string()))?;
     Ok(data.clone())
 }
 
-/// Tells whether the data of a type is only names and numbers.
+/// Returns whether the data of a type consists only of names and numbers.
 fn has_names(record_type: RecordType) -> bool {
     use RecordType::{CNAME, MX, NS, PTR, SOA, SRV};
     matches!(record_type, CNAME | MX | NS | PTR | SOA | SRV)
 }
 
-/// Counts the fields of the types for which hickory ignores further ones.
+/// Returns the number of fields of the types for which hickory ignores extra ones.
 fn fields_max(record_type: RecordType) -> Option<usize> {
     use RecordType as Type;
     match record_type {
@@ -210,7 +212,7 @@ fn fields_max(record_type: RecordType) -> Option<usize> {
     }
 }
 
-/// Words hickory's error for an operator.
+/// Formats a hickory error for an operator.
 fn reason(error: &ParseError) -> String {
     match error {
         ParseError::MissingToken(field) => format!("{field} is missing"),

@@ -1,4 +1,5 @@
-//! Zone files that are refused with their line, and those that are read whole.
+//! Tests that invalid zone files are rejected with the right line, and that valid ones are read
+//! completely.
 
 use std::fmt::Write;
 
@@ -13,7 +14,7 @@ fn read(octets: &[u8]) -> Result<Zone, Refusal> {
     records::read(&Name::from_str("example.").unwrap(), octets)
 }
 
-/// Asserts that each text after [`HEAD`] is refused at its line, for its reason.
+/// Asserts that each text, appended to [`HEAD`], is rejected with the given line and reason.
 fn assert_refused(cases: &[(&str, usize, &str)]) {
     for (text, line, reason) in cases {
         let file = format!("{HEAD}{text}\nlast IN TXT \"fine\"\n");

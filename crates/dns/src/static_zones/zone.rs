@@ -1,6 +1,6 @@
-//! One static zone, and the lookup of a name in it (RFC 1034 §4.3.2, RFC 2308, RFC 4592).
+//! One static zone, and name lookup in it (RFC 1034 §4.3.2, RFC 2308, RFC 4592).
 //!
-//! A CNAME ends a lookup here. `aliases` follows it, wherever its target is.
+//! A lookup stops at a CNAME. `aliases` follows it, wherever its target is.
 
 use std::collections::HashMap;
 
@@ -11,16 +11,17 @@ use crate::wire::response::{has_type, shuffle_addresses};
 
 /// The records of one zone.
 ///
-/// **Invariant**: every name between a record and the apex is in `nodes`, if only without records.
+/// **Invariant**: every name between a record and the apex is in `nodes`, even if it has no
+/// records.
 #[derive(Debug)]
 pub(super) struct Zone {
     apex: Name,
     nodes: HashMap<Name, Vec<Record>>,
 }
 
-/// The end of the way from the apex down to a name.
+/// The result of walking from the apex down to a name.
 enum Match<'a> {
-    /// The records of the name, or of the wildcard that stands for it.
+    /// The records of the name, or of the wildcard that matches it.
     Node(&'a [Record]),
     /// The records at the zone cut at or above it.
     Delegation(&'a [Record]),
@@ -55,7 +56,7 @@ impl Zone {
         })
     }
 
-    /// Whether `name` has NS records here.
+    /// Returns whether `name` has NS records in this zone.
     pub(super) fn delegates(&self, name: &Name) -> bool {
         has_type(self.node(name), RecordType::NS)
     }
@@ -74,7 +75,7 @@ impl Zone {
                 found.authorities = record_set(node, RecordType::NS);
             }
         }
-        // RFC 4592 §3.3.1: the records of a wildcard get the name that was asked.
+        // RFC 4592 §3.3.1: wildcard records take the query name.
         for record in &mut found.answers {
             record.name = name.clone();
         }
@@ -113,7 +114,7 @@ impl Zone {
         Match::Node(self.node(name))
     }
 
-    /// Collects this zone's addresses of the hosts that the NS, MX and SRV records of `found` name.
+    /// Collects this zone's addresses for the targets of the NS, MX and SRV records in `found`.
     fn target_addresses(&self, found: &Message) -> Vec<Record> {
         let mut addresses: Vec<Record> = Vec::new();
         for record in found.answers.iter().chain(&found.authorities) {

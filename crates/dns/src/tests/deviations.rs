@@ -1,6 +1,6 @@
-//! Where herald is right and the reference is not: one module for each rule.
+//! Tests the cases in which herald deliberately differs from Consul, with one module per rule.
 //!
-//! Long, since the rules stand here in the order of their numbers, so that each is found.
+//! Long, since the rules are kept together in numerical order, so that each is easy to find.
 
 use std::time::Duration;
 
@@ -108,7 +108,7 @@ mod rfc8020 {
         ] {
             for qtype in ["A", "SRV", "ANY", "NS"] {
                 if name == "consul" && qtype == "NS" {
-                    continue; // the apex has NS, if no servers here
+                    continue; // the apex has NS records, although there are no servers here
                 }
                 assert!(world.ask(&ask(name, qtype)).is_nodata(), "{name} {qtype}");
             }
@@ -244,7 +244,7 @@ mod operations {
     }
 }
 
-/// Rule 7; the sizes themselves are in `sizes`.
+/// Rule 7. The sizes themselves are tested in `sizes`.
 mod rfc6891 {
     use super::*;
 
@@ -371,7 +371,7 @@ mod alt_domain {
         assert!(answer.authorities()[0].contains("ns.sub.consul. hostmaster.sub.consul."));
         let answer = world.ask(&ask("sub.consul", "NS"));
         assert_eq!(answer.answers(), ["sub.consul. NS n1.node.dc1.sub.consul."]);
-        // Reverse names have one zone only.
+        // Reverse lookups always use the primary zone.
         let answer = world.ask(&ask("1.0.0.10.in-addr.arpa", "PTR"));
         assert!(answer.answers()[0].ends_with("PTR n1.node.dc1.consul."));
         assert!(
@@ -465,7 +465,7 @@ mod poison {
     fn one_bad_record_silences_nothing() {
         let mut world = one();
         let label = "l".repeat(63);
-        // With `.node.dc1.<zone>` below it, this name is longer than a name can be.
+        // With `.node.dc1.<zone>` appended, this name exceeds the length limit.
         let long = format!("{label}.{label}.{}", "l".repeat(50));
         world.reload(|options| options.domain = format!("{}.consul", "d".repeat(60)));
         world.node_with(&long, "10.0.0.2", |node| node.meta = meta(&[("k", "v")]));
@@ -570,7 +570,7 @@ mod chains {
             });
         }
         let question = ask("a.service.consul", "A");
-        // The alias, and as many addresses as without one.
+        // The alias, plus as many addresses as there would be without it.
         assert_eq!(world.ask(&question.clone().plain()).answers().len(), 4);
         assert!(world.ask(&question.clone().size(600)).octets.len() <= 600);
         assert_eq!(world.ask(&question.tcp()).answers().len(), 61);
@@ -627,7 +627,7 @@ mod rfc8914 {
         assert_eq!(counted(&mut world, "example.org", "SRV"), srv(false));
         world.sources.freshness.heard(Duration::from_secs(6));
         assert_eq!(counted(&mut world, "web.service.consul", "SRV"), srv(true));
-        // What is not of the catalog is never stale, whatever was asked before.
+        // A name outside the catalog is never stale, whatever was queried before.
         assert_eq!(
             counted(&mut world, "0a000001.addr.consul", "SRV"),
             srv(false)
@@ -650,7 +650,7 @@ mod rfc8914 {
             world.ask(&ask("0a000001.addr.consul", "A")).answers().len(),
             1
         );
-        // Asked in vain, this server answers from what it has.
+        // If the leader is unreachable, the server answers from what it has.
         let answer = world.ask_alone(&query);
         assert_eq!((answer.answers().len(), answer.errors()[0].0), (1, 3));
         world.reload(|options| options.allow_stale = false);
@@ -681,7 +681,7 @@ mod rfc8914 {
             1
         );
         assert_eq!(world.ask(&ask("com", "A")).rcode(), ResponseCode::Refused);
-        // What the zone itself says is known without a catalog.
+        // The zone's own records do not need a catalog.
         let apex = world.ask(&ask("consul", "SOA"));
         assert_eq!((apex.answers().len(), apex.errors().len()), (1, 0));
         for (name, qtype) in [("consul", "A"), ("service.consul", "A")] {
@@ -691,7 +691,7 @@ mod rfc8914 {
                 "{name} {qtype}"
             );
         }
-        // Which datacenters there are is not known yet.
+        // The list of datacenters is not known yet.
         let elsewhere = ask("web.service.dc9.consul", "A");
         assert_eq!(
             world.ask_alone(&elsewhere.octets()).errors(),
@@ -722,7 +722,7 @@ mod rfc8914 {
     #[test]
     fn a_text_is_left_out_where_it_does_not_fit() {
         let mut world = one();
-        // Longest question that still names a service, and a zone as long as can be.
+        // The longest question that still names a service, with a very long zone.
         let zone = [&"z".repeat(63)[..], &"y".repeat(63), "x"].join(".");
         world.reload(|options| {
             options.domain.clone_from(&zone);
@@ -790,7 +790,7 @@ mod several_tags {
         assert_eq!(world.raw(&query, Transport::Udp), Err(Reply::Slow));
         let answer = world.ask_alone(&query);
         assert_eq!(answer.answers(), ["a.c.web.service.consul. A 10.1.0.7"]);
-        // With an instance that is not eligible, the whole service may have to be looked through.
+        // With an ineligible instance, the whole service may have to be scanned.
         world.check("n1", "down", Some("web-7"), Status::Critical);
         let query = ask("a.b.web.service.consul", "A").octets();
         assert_eq!(world.raw(&query, Transport::Udp), Err(Reply::Slow));
@@ -934,7 +934,7 @@ mod names_that_clients_build {
         ] {
             assert!(world.ask(&ask(name, "SRV")).is_nxdomain(), "{name}");
         }
-        // What is registered so comes first.
+        // An exact registration takes precedence.
         world.instance("n1", "orders-3", |service| {
             service.tags = tags(&["_mongodb._tcp"]);
         });
@@ -960,12 +960,12 @@ mod names_that_clients_build {
         assert_eq!(world.ask(&ask(targets[0], "A")).answers(), [&*addresses[0]]);
         assert!(world.ask(&ask(targets[0], "AAAA")).is_nodata());
         assert_eq!(world.ask(&ask(v6, "AAAA")).answers(), [&*addresses[1]]);
-        // No other address does: a tag that is gone, such as a commit, may look like one.
+        // No other address resolves, since a removed tag such as a commit hash may look like one.
         for missing in ["0a000001.nosuch", "3f2a91bc.orders", "0a000001.x.orders"] {
             let name = format!("{missing}.service.consul");
             assert!(world.ask(&ask(&name, "A")).is_nxdomain(), "{name}");
         }
-        // But for a tag of that name.
+        // A tag with that name takes precedence.
         world.instance("n6", "orders-2", |service| {
             service.tags = tags(&["0A000001"]);
         });
@@ -988,7 +988,7 @@ mod names_that_clients_build {
     }
 }
 
-/// Rule 25; the other names are in `rfc2308`.
+/// Rule 25. The other names are tested in `rfc2308`.
 mod the_soa_of_a_missing_service {
     use super::*;
 
@@ -1033,7 +1033,7 @@ mod hyphens {
     }
 }
 
-/// Rule 27; what the log says is in `partial`.
+/// Rule 27. The log line is covered in `partial`.
 mod an_answer_that_leaves_instances_out {
     use super::*;
     use crate::Handler;
@@ -1054,7 +1054,7 @@ mod an_answer_that_leaves_instances_out {
         for size in 4000..4100 {
             let answer = world.ask(&ask(name, "SRV").size(size));
             assert!(world.responder.asked().partial);
-            // The text where it fits, else the code, else nothing.
+            // The text is sent if it fits, or else the code alone, or else nothing.
             let errors = answer.errors();
             if errors.iter().any(|(_, text)| !text.is_empty()) {
                 assert_eq!(errors, text(answer.answers().len()));

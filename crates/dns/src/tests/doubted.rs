@@ -1,4 +1,4 @@
-//! Instances of nodes whose agents cannot be reached, which somebody doubts.
+//! Tests answers for instances on nodes that are marked unreachable.
 
 use herald_store::catalog::Operation;
 use herald_types::{Address, Status};
@@ -9,13 +9,13 @@ fn doubt(world: &mut World, node: &str, doubted: bool) {
     world.apply(vec![Operation::Doubt(node.parse().unwrap(), doubted)]);
 }
 
-/// How many records an answer has.
+/// Returns the number of answer records.
 fn answers(world: &mut World, name: &str, qtype: &str) -> usize {
     let answer = world.ask(&ask(&format!("{name}.service.consul"), qtype));
     answer.answers().len()
 }
 
-/// `web` on n1 (IPv4), n2 (IPv4) and n3 (IPv6).
+/// Registers `web` on n1 (IPv4), n2 (IPv4) and n3 (IPv6).
 fn three() -> World {
     let mut world = World::new();
     for (node, address) in [
@@ -37,7 +37,7 @@ fn are_answered_only_where_nobody_else_is() {
     doubt(&mut world, "n1", true);
     assert_eq!(answers(&mut world, "web", "A"), 1);
     assert_eq!(answers(&mut world, "web", "SRV"), 2);
-    // The name asks for it alone.
+    // These names match only the unreachable instance.
     assert_eq!(answers(&mut world, "n1.web", "A"), 1);
     assert_eq!(answers(&mut world, "all.n1.web", "A"), 1);
     doubt(&mut world, "n2", true);
@@ -55,7 +55,7 @@ fn are_answered_where_others_have_no_address_of_the_family() {
     doubt(&mut world, "n3", true);
     assert_eq!(answers(&mut world, "web", "AAAA"), 1);
     assert_eq!(answers(&mut world, "web", "A"), 2);
-    // A host name does, once nobody else has an address.
+    // A reachable host name wins once no other reachable instance has an address.
     world.instance("n1", "web-host", |service| {
         service.address = Address::from_text("h.example");
     });

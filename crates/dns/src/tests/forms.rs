@@ -1,4 +1,4 @@
-//! Forms of names, and what they denote.
+//! Tests the forms of query names and what they resolve to.
 
 use hickory_proto::op::ResponseCode;
 
@@ -62,7 +62,7 @@ fn the_questions_letter_case_comes_back() {
     );
     assert_eq!(answer.answers().len(), 2);
     assert!(answer.answers()[0].starts_with("wEb.SeRvIcE.dC1.ConSul. SRV"));
-    // Names that herald makes keep their own case.
+    // Generated names keep their own case.
     assert!(answer.answers()[0].ends_with("0a010002.addr.dc1.consul."));
 }
 

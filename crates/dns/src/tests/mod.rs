@@ -1,5 +1,5 @@
-//! Answers as clients see them: a catalog is filled, octets are asked, and every reply is read back
-//! with another implementation.
+//! Tests answers as clients see them: each test fills a catalog and sends raw queries, and every
+//! reply is decoded with an independent implementation.
 
 mod deviations;
 mod doubted;

@@ -1,4 +1,4 @@
-//! Packets that are no good queries.
+//! Tests malformed and unusual packets.
 
 use super::world::{World, ask, wire};
 use crate::{Reply, Transport};
@@ -13,7 +13,7 @@ fn query() -> Vec<u8> {
     ask("n1.node.consul", "A").plain().octets()
 }
 
-/// RCODE and length of the reply.
+/// Returns the RCODE and length of the reply.
 fn outcome(world: &mut World, octets: &[u8]) -> (u8, usize) {
     let reply = world.raw(octets, Transport::Udp).unwrap();
     assert!(reply[2] & 0x80 != 0);

@@ -1,4 +1,4 @@
-//! What must hold for any packet and any catalog.
+//! Properties that must hold for any packet and any catalog.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::world::{Ask, World, ask, meta, tagged, tags, wire};
 use crate::answer::instances::random::Random;
 use crate::{Reply, Transport};
 
-/// A catalog with one of everything.
+/// Builds a catalog with one of everything.
 fn zoo() -> World {
     let mut world = World::with(|options| {
         options.alt_domain = Some("alt.example".to_owned());
@@ -49,7 +49,7 @@ fn zoo() -> World {
     world
 }
 
-/// Names that the zoo answers in every way there is.
+/// Names that cover every kind of answer from that catalog.
 const NAMES: [&str; 26] = [
     "web.service.consul",
     "v1.0.web.service.dc1.consul",
@@ -80,7 +80,8 @@ const NAMES: [&str; 26] = [
 ];
 const TYPES: [u16; 12] = [0, 1, 2, 5, 6, 12, 15, 16, 28, 33, 252, 255];
 
-/// Asks any octets: no panic, and a well-formed reply with the same id, or a reason for none.
+/// Sends arbitrary bytes, and asserts a well-formed reply with the same id, or a valid reason for
+/// none.
 fn check(world: &mut World, packet: &[u8], transport: Transport) {
     let is_query = packet.len() >= 12 && packet[2] & 0x80 == 0;
     match world.raw(packet, transport) {
@@ -101,7 +102,7 @@ fn check(world: &mut World, packet: &[u8], transport: Transport) {
     }
 }
 
-/// A query from random numbers; now and then with octets changed, added or cut off.
+/// Builds a random query, sometimes with bytes changed, inserted or cut off.
 fn random_packet(random: &mut Random) -> Vec<u8> {
     if random.below(8) == 0 {
         let length = random.below(80);
@@ -147,7 +148,7 @@ fn fuzz(seed: u64, packets: u64) {
     }
 }
 
-/// `HERALD_FUZZ_PACKETS` and `HERALD_FUZZ_SEED` choose how many queries, and which.
+/// `HERALD_FUZZ_PACKETS` sets the number of queries, and `HERALD_FUZZ_SEED` the seed.
 #[test]
 fn thousands_of_broken_queries_get_sound_replies() {
     let number = |variable: &str| std::env::var(variable).ok()?.parse().ok();
@@ -181,7 +182,7 @@ proptest! {
         prop_assert_eq!(&reply[12..end], &packet[12..end]);
     }
 
-    /// RFC 8020: where a name exists, all names above it exist.
+    /// RFC 8020: if a name exists, so do all its parents.
     #[test]
     fn no_name_above_an_answer_is_missing(catalog in catalog()) {
         let (mut world, names) = build(&catalog);
@@ -209,7 +210,7 @@ proptest! {
         }
     }
 
-    /// TC is set exactly when answers were left out, and no size is exceeded.
+    /// TC is set exactly when answers were omitted, and no size limit is exceeded.
     #[test]
     fn sizes_and_tc_agree(count in 1..60_usize, size in 0..4096_u16, qtype in 0..3_usize) {
         let mut world = World::with(|options| options.enable_truncate = true);
@@ -229,7 +230,7 @@ proptest! {
     }
 }
 
-/// Services with tags, and nodes, from a few labels that collide a lot.
+/// Tagged services and nodes, named from a few labels so that they often collide.
 type Catalog = (Vec<(String, Vec<String>, bool)>, Vec<String>);
 
 fn catalog() -> impl Strategy<Value = Catalog> {
@@ -247,7 +248,7 @@ fn catalog() -> impl Strategy<Value = Catalog> {
     )
 }
 
-/// A world with that catalog, and every name that could be answered in it.
+/// Builds a fixture with that catalog, and lists every name that it might answer.
 fn build((services, nodes): &Catalog) -> (World, Vec<String>) {
     let mut world = World::new();
     let mut names = vec![

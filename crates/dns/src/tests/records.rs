@@ -1,4 +1,4 @@
-//! Records: owners, TTLs, weights, chains, glue, SOA and NS.
+//! Tests records: owners, TTLs, weights, alias chains, glue, SOA and NS.
 
 use std::time::Duration;
 
@@ -94,7 +94,7 @@ fn metadata_of_nodes_follows_glue() {
     );
 }
 
-/// Rule 21. HAProxy gives each address to the next SRV record with that target that has none yet.
+/// Rule 21. HAProxy assigns each address to the next SRV record with that target that has none yet.
 #[test]
 fn the_additional_section_has_an_address_for_each_srv_record_and_metadata_once() {
     let mut world = World::new();
@@ -141,8 +141,8 @@ fn target_of(record: &Record) -> String {
     }
 }
 
-/// RFC 2782: "name compression is not to be used for this field." Go's resolver up to 1.21 refuses an
-/// answer in which it is.
+/// RFC 2782: "name compression is not to be used for this field." Go's resolver up to 1.21 rejects
+/// answers that compress it.
 #[test]
 fn the_target_of_an_srv_record_is_written_in_full() {
     let mut world = World::new();
@@ -359,7 +359,7 @@ fn a_service_at_its_own_name_is_at_its_node() {
         world.ask(&ask(name, "SRV")).answers(),
         [format!("{name}. SRV 1 1 80 n1.node.dc1.consul.")]
     );
-    // By another name it is the alias that it says.
+    // Queried by another name, it is an ordinary alias.
     let tagged = "_web._tcp.service.consul";
     let answer = world.ask(&ask(tagged, "A"));
     assert_eq!(

@@ -1,4 +1,4 @@
-//! How many octets and answers go out, and what is said about those that do not.
+//! Tests the limits on answer size and record count, and how omissions are reported.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use herald_types::{Address, Network, Status};
 
 use super::world::{Answer, Ask, World, ask, meta};
 
-/// A service with `count` instances at addresses of their own, each on one of ten nodes with
+/// Builds a service with `count` instances at distinct addresses, spread over ten nodes with
 /// metadata.
 fn many(count: usize) -> World {
     let mut world = World::new();
@@ -67,7 +67,7 @@ fn ten_instances_reach_a_client_that_announces_512_octets() {
     }
 }
 
-/// Rule 22: first the metadata, then addresses, instances last.
+/// Rule 22: metadata is dropped first, then addresses, and instances last.
 #[test]
 fn what_does_not_fit_is_given_up_in_order() {
     let mut world = many(20);
@@ -129,7 +129,7 @@ fn the_address_limit_is_no_truncation() {
     assert!(answer.answers().len() == 3 && answer.is_truncated());
 }
 
-/// Rule 7: every size is obeyed to the octet, and used up.
+/// Rule 7: every size limit is respected to the byte, and used in full.
 #[test]
 fn every_size_is_obeyed_and_used() {
     for compress in [true, false] {
@@ -181,7 +181,7 @@ fn the_largest_datagram_has_65000_octets() {
     assert!((65_480..=65_535).contains(&answer.octets.len()));
 }
 
-/// Rule 7: a source may be forged, and its owner is to get no flood.
+/// Rule 7: a source address may be forged, and its owner must not be flooded.
 #[test]
 fn clients_outside_own_networks_get_short_datagrams() {
     let mut world = many(200);
@@ -206,7 +206,7 @@ fn clients_outside_own_networks_get_short_datagrams() {
         let whole = world.ask_from(client, &big("SRV").tcp());
         assert_eq!(whole.answers().len(), 200);
     }
-    // An operator may choose otherwise, for all.
+    // An explicit limit applies to all clients.
     world.reload(|options| options.udp_response_max = Some(2000));
     for client in ["127.0.0.1", "11.0.0.1"] {
         let octets = world
@@ -222,7 +222,7 @@ fn tcp_answers_are_as_long_as_a_message_can_be() {
     let mut world = many(2500);
     assert_eq!(world.ask(&big("A").tcp()).answers().len(), 2500);
     assert!(world.ask(&big("SRV").tcp()).answers().len() > 1400);
-    // Every target has its address, also where no pointer can lead to it.
+    // Every target gets its address, even beyond the reach of compression pointers.
     let answer = many(800).ask(&big("SRV").tcp());
     let (targets, mut addresses) = (answer.answers(), answer.additionals());
     addresses.retain(|record| record.contains(" A "));

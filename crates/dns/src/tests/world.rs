@@ -1,4 +1,4 @@
-//! A catalog, a responder, and a reader of replies that is not herald's own.
+//! The test fixture: a catalog, a responder, and an independent decoder for its replies.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +21,7 @@ use crate::{
     UpstreamFacts,
 };
 
-/// Octets of the buffer that the engine hands over.
+/// Size of the buffer that the engine passes to handlers.
 pub(crate) const BUFFER_OCTETS: usize = 65_535;
 
 /// A server with its catalog.
@@ -33,21 +33,21 @@ pub(crate) struct World {
     buffer: Vec<u8>,
 }
 
-/// A query to be asked.
+/// A query to send.
 #[derive(Clone, Debug)]
 pub(crate) struct Ask {
     pub(crate) name: String,
     pub(crate) qtype: u16,
     pub(crate) class: u16,
     pub(crate) transport: Transport,
-    /// Size in the OPT record; `None` leaves it out.
+    /// The size in the OPT record, or `None` for no OPT record.
     pub(crate) edns: Option<u16>,
     /// Options of the OPT record.
     pub(crate) options: Vec<u8>,
     pub(crate) version: u8,
 }
 
-/// A query over UDP with room for 1232 octets.
+/// Builds a UDP query with an EDNS size of 1232.
 pub(crate) fn ask(name: &str, qtype: &str) -> Ask {
     let qtype = match qtype {
         "IXFR" => RecordType::Unknown(251),
@@ -64,7 +64,7 @@ pub(crate) fn ask(name: &str, qtype: &str) -> Ask {
     }
 }
 
-/// A dotted name in wire format; `\.` is a dot inside a label.
+/// Encodes a dotted name in wire format. `\.` is a dot inside a label.
 pub(crate) fn wire(name: &str) -> Vec<u8> {
     let mut octets = Vec::new();
     let escaped = name.trim_end_matches('.').replace("\\.", "\u{1}");
@@ -77,25 +77,25 @@ pub(crate) fn wire(name: &str) -> Vec<u8> {
 }
 
 impl Ask {
-    /// Without EDNS: 512 octets and few answers.
+    /// Removes EDNS, which limits the reply to 512 bytes and a few answers.
     pub(crate) fn plain(mut self) -> Self {
         self.edns = None;
         self
     }
 
-    /// With this EDNS size.
+    /// Sets the EDNS size.
     pub(crate) fn size(mut self, octets: u16) -> Self {
         self.edns = Some(octets);
         self
     }
 
-    /// Over TCP.
+    /// Sends the query over TCP.
     pub(crate) fn tcp(mut self) -> Self {
         self.transport = Transport::Tcp;
         self
     }
 
-    /// The octets of the query.
+    /// Encodes the query.
     pub(crate) fn octets(&self) -> Vec<u8> {
         let mut packet = b"\x12\x34\x01\0\0\x01\0\0\0\0\0\0".to_vec();
         packet.extend(wire(&self.name));
@@ -113,7 +113,7 @@ impl Ask {
     }
 }
 
-/// A reply read back.
+/// A decoded reply.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) message: Message,
@@ -121,7 +121,7 @@ pub(crate) struct Answer {
 }
 
 impl Answer {
-    /// Reads octets back, which must be well-formed to the last one.
+    /// Decodes a reply, which must be well-formed.
     pub(crate) fn read(octets: &[u8]) -> Self {
         let message =
             Message::from_vec(octets).unwrap_or_else(|error| panic!("{error} in {octets:02x?}"));
@@ -147,7 +147,7 @@ impl Answer {
         self.flag(2, 0x02)
     }
 
-    /// `owner TYPE data` of each answer, sorted.
+    /// Returns each answer record as `owner TYPE data`, sorted.
     pub(crate) fn answers(&self) -> Vec<String> {
         sorted(&self.message.answers)
     }
@@ -160,14 +160,14 @@ impl Answer {
         sorted(&self.message.authorities)
     }
 
-    /// The owner of the SOA in authority.
+    /// Returns the owner of the SOA in the authority section.
     pub(crate) fn soa_owner(&self) -> Option<String> {
         let is_soa = |record: &&Record| matches!(record.data, RData::SOA(_));
         let soa = self.message.authorities.iter().find(is_soa);
         soa.map(|record| record.name.to_string())
     }
 
-    /// NOERROR without answers, with the SOA of RFC 2308.
+    /// Returns whether this is NOERROR without answers, with the SOA of RFC 2308.
     pub(crate) fn is_nodata(&self) -> bool {
         self.rcode() == ResponseCode::NoError
             && self.message.answers.is_empty()
@@ -175,7 +175,7 @@ impl Answer {
             && self.is_authoritative()
     }
 
-    /// NXDOMAIN with the SOA of RFC 2308.
+    /// Returns whether this is NXDOMAIN with the SOA of RFC 2308.
     pub(crate) fn is_nxdomain(&self) -> bool {
         self.rcode() == ResponseCode::NXDomain
             && self.message.answers.is_empty()
@@ -183,7 +183,7 @@ impl Answer {
             && self.is_authoritative()
     }
 
-    /// Codes and texts of extended errors.
+    /// Returns the codes and texts of the extended errors.
     pub(crate) fn errors(&self) -> Vec<(u16, String)> {
         let Some(edns) = &self.message.edns else {
             return Vec::new();
@@ -213,7 +213,7 @@ impl World {
         Self::with(|_| {})
     }
 
-    /// A server with other options than the defaults.
+    /// Creates a server whose default options are modified by `change`.
     pub(crate) fn with(change: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::new("dc1".parse().unwrap(), "n1".parse().unwrap());
         change(&mut options);
@@ -236,7 +236,7 @@ impl World {
         }
     }
 
-    /// Reloads other options.
+    /// Modifies the options and reloads them.
     pub(crate) fn reload(&mut self, change: impl FnOnce(&mut Options)) {
         change(&mut self.options);
         let settings = Settings::new(self.options.clone()).unwrap();
@@ -291,7 +291,7 @@ impl World {
         self
     }
 
-    /// Registers an instance on a node that is there. `id` is `<service>` or `<service>-<rest>`.
+    /// Registers an instance on an existing node. `id` is `<service>` or `<service>-<rest>`.
     pub(crate) fn instance(
         &mut self,
         node: &str,
@@ -361,14 +361,14 @@ impl World {
         self
     }
 
-    /// Asks and reads the reply back.
+    /// Sends a query and decodes the reply.
     pub(crate) fn ask(&mut self, ask: &Ask) -> Answer {
         let octets = ask.octets();
         let answer = self.ask_octets(&octets, ask.transport);
         answer.unwrap_or_else(|reply| panic!("{reply:?} to {ask:?}"))
     }
 
-    /// Asks from another address than loopback.
+    /// Sends a query from an address other than loopback.
     pub(crate) fn ask_from(&mut self, client: IpAddr, ask: &Ask) -> Answer {
         let octets = ask.octets();
         self.buffer[..octets.len()].copy_from_slice(&octets);
@@ -383,7 +383,7 @@ impl World {
         Answer::read(&self.buffer[..length])
     }
 
-    /// Asks with any octets; what is no reply is the error.
+    /// Sends arbitrary bytes. A step other than a reply is returned as the error.
     pub(crate) fn ask_octets(
         &mut self,
         octets: &[u8],
@@ -392,7 +392,7 @@ impl World {
         self.raw(octets, transport).map(Answer::read)
     }
 
-    /// Asks the slow path's way, when nobody is left to hand the query to.
+    /// Answers as the slow path does when there is no upstream.
     pub(crate) fn ask_alone(&mut self, octets: &[u8]) -> Answer {
         self.buffer[..octets.len()].copy_from_slice(octets);
         let received = received(octets, Transport::Udp);
@@ -416,7 +416,7 @@ impl World {
         self.responder.handle(&received, &mut self.buffer)
     }
 
-    /// The octets of a reply, or of the part of it that the worker writes.
+    /// Returns the raw reply, or the part of it that the worker writes.
     pub(crate) fn raw(&mut self, octets: &[u8], transport: Transport) -> Result<&[u8], Reply> {
         self.buffer[..octets.len()].copy_from_slice(octets);
         let received = received(octets, transport);
@@ -437,12 +437,12 @@ fn received(octets: &[u8], transport: Transport) -> ReceivedQuery {
     }
 }
 
-/// Tags of an instance.
+/// Builds an instance's tags.
 pub(crate) fn tags(tags: &[&str]) -> Arc<[Arc<str>]> {
     tags.iter().map(|tag| Arc::from(*tag)).collect()
 }
 
-/// A further address of an instance.
+/// Adds a tagged address to an instance.
 pub(crate) fn tagged(service: &mut Service, label: &str, address: &str) {
     let tagged = TaggedAddress {
         address: Address::from_text(address),
@@ -452,7 +452,7 @@ pub(crate) fn tagged(service: &mut Service, label: &str, address: &str) {
     all.insert(label.into(), tagged);
 }
 
-/// Metadata of one pair for each key.
+/// Builds metadata from key-value pairs.
 pub(crate) fn meta(pairs: &[(&str, &str)]) -> Meta {
     Meta::from_pairs(
         pairs

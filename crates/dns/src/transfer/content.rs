@@ -1,7 +1,7 @@
 //! Lists the records of a transfer: the whole zone, or its difference from an earlier serial.
 //!
-//! Records are made from the state when a transfer asks for them. Only a [`Summary`] is kept, since
-//! services share `addr` names: one leaves the zone with the last SRV record that names it.
+//! Records are built from the state on demand. Only a [`Summary`] is retained, because services
+//! share `addr` names: such a name leaves the zone with the last SRV record that targets it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::iter::once;
@@ -23,7 +23,7 @@ pub(super) struct Content<'a> {
     pub(super) serial: Serial,
 }
 
-/// The records that went and came between two serials.
+/// The records removed and added between two serials.
 #[derive(Debug, Default)]
 pub(super) struct Difference {
     pub(super) removed: Vec<Record>,
@@ -35,10 +35,10 @@ pub(super) struct Difference {
 pub(super) struct Summary {
     serial: Option<Serial>,
     services: BTreeMap<ServiceName, ServiceSummary>,
-    /// The number of services that name each address.
+    /// The number of services that target each address.
     targets: HashMap<IpAddr, usize>,
     records: usize,
-    /// Instances that the limit keeps out of the zone.
+    /// Number of instances that the record limit omits from the zone.
     pub(super) left_out: usize,
 }
 
@@ -50,7 +50,8 @@ struct ServiceSummary {
 }
 
 impl Content<'_> {
-    /// Lists the zone between its two SOA records. It holds the records of one service at a time.
+    /// Iterates over the zone's records between its two SOA records, holding one service's records
+    /// at a time.
     pub(super) fn whole(&self, targets: Vec<IpAddr>) -> impl Iterator<Item = Record> {
         let origin = self.origin;
         let nodes = self.catalog.nodes().flat_map(|it| origin.node(it.view()));
@@ -65,7 +66,8 @@ impl Content<'_> {
             .chain(targets)
     }
 
-    /// Finds the difference from `serial`; `None` if that is unknown, or larger than the zone.
+    /// Computes the difference from `serial`. Returns `None` if that serial is unknown, or the
+    /// difference is larger than the zone.
     pub(super) fn difference(&self, serial: Serial, summary: &Summary) -> Option<Difference> {
         let (revision, origin) = (self.zone.since(serial)?, self.origin);
         let mut difference = Difference::default();
@@ -75,7 +77,7 @@ impl Content<'_> {
                 [before, now].map(|it| it.map(|it| origin.node(it)).unwrap_or_default());
             difference.add(old.into_iter().sorted(), new.into_iter().sorted());
         }
-        // How many of the changed services named each address then, and how many do now.
+        // How many of the changed services targeted each address before, and how many do now.
         let mut named = BTreeMap::<IpAddr, (usize, usize)>::new();
         for name in revision.services() {
             let (old, new) = self.service_then_and_now(name, &revision);
@@ -88,6 +90,7 @@ impl Content<'_> {
             difference.add(old.records, new.records);
         }
         for (ip, (then, now)) in named {
+            // An unchanged service that targets the address keeps it in the zone.
             let by_others = summary.targets.get(&ip).is_some_and(|all| *all > now);
             match (by_others || then > 0, by_others || now > 0) {
                 (true, false) => difference.removed.extend(origin.address(ip)),
@@ -119,7 +122,7 @@ impl Content<'_> {
 }
 
 impl Difference {
-    /// Adds the records that only one of two sorted lists has.
+    /// Adds the records that are in only one of two sorted lists.
     fn add(
         &mut self,
         old: impl IntoIterator<Item = Record>,
@@ -136,7 +139,7 @@ impl Difference {
 }
 
 impl Summary {
-    /// Moves on to the serial of `content`, by the journal where that reaches.
+    /// Advances to the serial of `content`, incrementally if the journal reaches back far enough.
     pub(super) fn follow(&mut self, content: &Content<'_>) {
         let revision = self.serial.and_then(|it| content.zone.since(it));
         let changed: BTreeSet<_> = if let Some(revision) = revision {
@@ -162,7 +165,7 @@ impl Summary {
         self.serial = Some(content.serial);
     }
 
-    /// Lists the addresses that SRV records name, sorted.
+    /// Returns the addresses that SRV records target, sorted.
     pub(super) fn targets(&self) -> Vec<IpAddr> {
         self.targets.keys().copied().sorted().collect()
     }

@@ -1,11 +1,13 @@
 //! Serves the catalog as a zone to secondary name servers: SOA, AXFR (RFC 5936) and IXFR (RFC 1995).
 //!
-//! This file decides who gets what. `content` lists the records that `records` makes, `response` puts them
-//! into messages, `tsig` signs those, and `notify` tells the secondaries of each change. Serial and
-//! settings are replicated in `store::zone`, so every server gives the same zone for one serial.
+//! This module authorizes requests and picks the response. `content` lists the records that
+//! `records` builds, `response` packs them into messages, `tsig` signs those, and `notify` notifies
+//! the secondaries of each change. The serial and settings are replicated in `store::zone`, so
+//! every server serves the same zone for a given serial.
 //!
-//! **Invariant**: a transfer comes from one published state.
-//! **Invariant**: a client that is not allowed gets the SOA record and nothing else.
+//! **Invariant**: a transfer comes from a single published state.
+//!
+//! **Invariant**: an unauthorized client gets the SOA record and nothing else.
 
 mod content;
 mod notify;
@@ -36,15 +38,15 @@ use self::tsig::Signer;
 use super::handler::{ReceivedQuery, Transport};
 use crate::config::settings::Settings;
 
-/// Most transfers at a time; each has a thread.
+/// Maximum number of concurrent transfers. Each has its own thread.
 const RUNNING_MAX: usize = 8;
-/// Longest wait of a further transfer for its turn.
+/// Maximum time that a further transfer waits for a permit.
 const TURN_WAIT: Duration = Duration::from_secs(5);
-/// Least time between two lines of the log about refused requests.
+/// Minimum time between two log lines about rejected requests.
 const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
 figures! {
-    /// The figures of zone transfer.
+    /// The metrics of zone transfer.
     struct Figures {
         transfers: Counter[outcome] = "dns_transfers", "Requests for the zone, by outcome";
         notifies: Counter[outcome] = "dns_notifies", "NOTIFY messages, by outcome";
@@ -52,7 +54,7 @@ figures! {
     }
 }
 
-/// A server as the primary of its zone. Clones are the same primary.
+/// A server in its role as the zone's primary. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Primary(Arc<Shared>);
 
@@ -65,7 +67,7 @@ struct Shared {
     figures: Figures,
 }
 
-/// The answer to a request.
+/// How to respond to a request.
 enum Plan {
     Fail(ResponseCode),
     /// The SOA record alone.
@@ -86,7 +88,7 @@ impl Primary {
         }))
     }
 
-    /// Answers a question for the SOA, AXFR or IXFR of the zone. The answer over UDP is one message.
+    /// Answers an SOA, AXFR or IXFR query for the zone. Over UDP the answer is a single message.
     pub(super) async fn answer(
         &self,
         query: &[u8],
@@ -113,7 +115,7 @@ impl Primary {
                 let turn = Arc::clone(&self.0.running).acquire_owned();
                 if let Ok(Ok(turn)) = tokio::time::timeout(TURN_WAIT, turn).await {
                     let primary = self.clone();
-                    // The thread ends with the connection: its next message finds no receiver.
+                    // The thread exits when the connection closes, because its next send fails.
                     tokio::task::spawn_blocking(move || {
                         primary.transfer(from, &settings, response, &sender);
                         drop(turn);
@@ -175,7 +177,8 @@ impl Primary {
             (Some(RecordType::IXFR), Some(theirs)) if serial.is_after(theirs) && !is_udp => {
                 Plan::Transfer(Some(theirs))
             }
-            // RFC 1995 §2: the SOA alone tells a secondary that it is up to date, or to use TCP.
+            // RFC 1995 §2: the SOA alone tells a secondary that it is up to date, or must retry
+            // over TCP.
             _ => Plan::Soa(serial, origin),
         }
     }
@@ -231,7 +234,7 @@ impl Primary {
         self.0.figures.transfers.with([outcome]).inc();
     }
 
-    /// Counts a refusal, and logs it unless another one was logged lately.
+    /// Counts a rejection, and logs it unless another one was logged recently.
     fn warn(&self, message: std::fmt::Arguments<'_>) {
         self.count("refused");
         let mut warned = self.0.warned.lock().expect("no holder of this lock panics");
@@ -242,7 +245,7 @@ impl Primary {
     }
 }
 
-/// Gives serial and origin of the zone; `None` until a leader has published it.
+/// Returns the zone's serial and origin, or `None` until a leader has published it.
 fn origin(state: &State, settings: &Settings) -> Option<(Serial, Origin)> {
     let version = state.zone.version()?;
     let origin = Origin::new(

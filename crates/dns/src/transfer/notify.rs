@@ -1,7 +1,7 @@
-//! Tells each secondary of each new serial (NOTIFY, RFC 1996).
+//! Notifies each secondary of each new serial (NOTIFY, RFC 1996).
 //!
-//! Every server does so once it has applied the change: Knot, NSD and PowerDNS transfer from the sender,
-//! so a dead server delays nobody.
+//! Every server sends a NOTIFY once it has applied the change. Knot, NSD and PowerDNS transfer from
+//! the sender, so a dead server causes no delay.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -24,14 +24,14 @@ use herald_store::zone::Versions;
 use super::{Primary, origin, records, tsig};
 use crate::config::settings::Settings;
 
-/// Longest wait for the answer to a NOTIFY, and the first wait before it is repeated.
+/// Timeout for the response to a NOTIFY, and the initial retry delay.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-/// Longest time without a NOTIFY: Knot and NSD back off after failures, until one comes.
+/// Maximum time between NOTIFY messages. After failures, Knot and NSD back off until one arrives.
 const REMINDER: Duration = Duration::from_secs(60);
 
 impl Primary {
-    /// Notifies the secondaries of `settings` from now on, from one of the addresses `own`. Each
-    /// change of `reloaded` starts that anew.
+    /// Starts notifying the secondaries in `settings`, from one of the `local` addresses. Restarts
+    /// whenever `reloaded` changes.
     pub fn notify(
         &self,
         own: Vec<IpAddr>,
@@ -55,12 +55,13 @@ impl Primary {
         });
     }
 
-    /// Notifies one secondary, for ever.
+    /// Notifies one secondary, forever.
     async fn keep_notified(&self, from: IpAddr, to: SocketAddr, settings: &Settings) {
         let (reader, scope) = (&self.0.reader, Versions::below("").into());
-        // The wait after a NOTIFY that failed; `None` while the secondary accepts them.
+        // The delay after a failed NOTIFY, or `None` while the secondary accepts them.
         let mut retry: Option<Duration> = None;
         loop {
+            // Watch before reading the serial, or a change in between would be missed.
             let mut watcher = reader.watch(&scope);
             let Some(soa) = origin(&reader.state(), settings).map(|(serial, it)| it.soa(serial))
             else {
@@ -84,14 +85,16 @@ impl Primary {
                 _ => {}
             }
             retry = failure.map(|_| retry.map_or(ANSWER_WAIT, |wait| REMINDER.min(wait * 2)));
-            // Changes during the pause wake the watcher all the same, and share the next NOTIFY.
+            // Changes during the delay still wake the watcher, and are coalesced into the next
+            // NOTIFY.
             sleep_until(sent + settings.transfer.notify_pause).await;
             drop(timeout_at(sent + retry.unwrap_or(REMINDER), watcher.changed()).await);
         }
     }
 }
 
-/// Picks the DNS address to send from: a secondary accepts a NOTIFY only from a primary's address.
+/// Picks the DNS address to send from, since a secondary accepts a NOTIFY only from a primary's
+/// address.
 fn source(own: &[IpAddr], to: SocketAddr) -> IpAddr {
     let reaches =
         |ip: &&IpAddr| ip.is_ipv4() == to.is_ipv4() && (to.ip().is_loopback() || !ip.is_loopback());
@@ -106,7 +109,7 @@ fn source(own: &[IpAddr], to: SocketAddr) -> IpAddr {
     }
 }
 
-/// Sends one NOTIFY, and waits for its answer.
+/// Sends one NOTIFY and waits for the response.
 async fn exchange(
     from: IpAddr,
     to: SocketAddr,

@@ -1,7 +1,10 @@
-//! Makes the records of the transferred zone from nodes and instances.
+//! Builds the records of the transferred zone from nodes and instances.
 //!
-//! **Invariant**: the records depend on the replicated state alone, and not on the order of instances.
-//! **Invariant**: a name has one CNAME and nothing else, or no CNAME: BIND and Knot refuse other zones.
+//! **Invariant**: the records depend only on the replicated state, and not on the order of
+//! instances.
+//!
+//! **Invariant**: a name has either one CNAME and nothing else, or no CNAME. BIND and Knot reject
+//! other zones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,21 +35,21 @@ pub(super) struct Record {
     pub(super) rdata: Arc<[u8]>,
 }
 
-/// The part of the zone that one service makes.
+/// The records that one service contributes to the zone.
 #[derive(Debug, Default)]
 pub(super) struct ServiceRecords {
     /// Its records, sorted.
     pub(super) records: Vec<Record>,
     /// The addresses whose `addr` names are targets of its SRV records.
     pub(super) targets: BTreeSet<IpAddr>,
-    /// Instances that the limit keeps out of the SRV records of its name without a tag.
+    /// Number of instances that the record limit omits from the SRV records of its untagged name.
     pub(super) left_out: usize,
 }
 
 /// A type and its RDATA, which several names share.
 type Data = (u16, Arc<[u8]>);
 
-/// The zone's name and settings, which all records follow.
+/// The zone's name and settings, from which all records are built.
 #[derive(Debug)]
 pub(super) struct Origin {
     /// The zone in wire format, with the root.
@@ -73,13 +76,14 @@ impl Origin {
         at_apex((rtype::SOA, rdata.into()), self.settings.negative_ttl)
     }
 
-    /// Makes the one NS record. It names the primary of the SOA, so no secondary notifies herald.
+    /// Builds the single NS record. It names the SOA's primary, so that no secondary notifies
+    /// herald.
     pub(super) fn name_server(&self) -> Record {
         let rdata = [b"\x02ns", &*self.zone].concat();
         at_apex((rtype::NS, rdata.into()), self.settings.node_ttl)
     }
 
-    /// Makes the record of `<hex>.addr.<datacenter>`.
+    /// Builds the record of `<hex>.addr.<datacenter>`.
     pub(super) fn address(&self, ip: IpAddr) -> Vec<Record> {
         let name = [self.address_name(ip)];
         self.records(name, &[address(ip)], self.settings.node_ttl)
@@ -102,7 +106,7 @@ impl Origin {
     ) -> ServiceRecords {
         let name = name.as_str().to_ascii_lowercase();
         let mut made = ServiceRecords::default();
-        // A dot in a question separates the tag, so no question reaches a service that has one.
+        // In a query a dot separates tags, so a service with a dot in its name cannot be queried.
         if !is_literal(&name) || name.contains('.') {
             return made;
         }
@@ -141,7 +145,7 @@ impl Origin {
             None => format!("{service}.service"),
         };
         if tag.is_none() {
-            // Drivers put labels of their own before the name, such as `_mongodb._tcp`.
+            // Drivers prepend their own labels to the name, such as `_mongodb._tcp`.
             srv_only.push(format!("*._tcp.{plain}"));
         }
         // `_tcp` stands for all instances, whether or not one has that tag.
@@ -153,7 +157,8 @@ impl Origin {
         (self.with_datacenter(plain), srv_only.collect())
     }
 
-    /// Gives the name without and with the datacenter. A DNAME would do, but PowerDNS does not follow it.
+    /// Returns the name with and without the datacenter. A DNAME would suffice, but PowerDNS does
+    /// not follow it.
     fn with_datacenter(&self, name: String) -> [String; 2] {
         [format!("{name}.{}", self.datacenter), name]
     }
@@ -188,7 +193,7 @@ impl Origin {
                 view.any()
                     .and_then(|ip| self.whole_name(&self.address_name(ip)))
             }
-            // A service that is said to be where it is asked is where its node is.
+            // An instance whose host name is the service's own name resolves to its node.
             Target::Host(host) if is_own(host) => {
                 endpoint.ips = [node.v4.map(IpAddr::V4), node.v6.map(IpAddr::V6)];
                 endpoint.host = node.host.as_deref();
@@ -204,7 +209,8 @@ impl Origin {
         endpoint
     }
 
-    /// Chooses the SRV records of a group and notes their `targets`. Also counts those that it leaves out.
+    /// Selects a group's SRV records and adds their addresses to `targets`. Also returns how many
+    /// were omitted.
     fn srv(&self, group: &[&Endpoint<'_>], targets: &mut BTreeSet<IpAddr>) -> (Vec<Data>, usize) {
         let all = trusted_first(group, |it| Some((it.srv.clone()?, it.named)));
         let (chosen, left_out) = self.limit(all, |(rdata, _)| rdata);
@@ -213,7 +219,7 @@ impl Origin {
         (data.collect(), left_out)
     }
 
-    /// Chooses the A and AAAA records of a group, or its CNAME if it has only host names.
+    /// Selects a group's A and AAAA records, or its CNAME if it has only host names.
     fn addresses(&self, group: &[&Endpoint<'_>]) -> Vec<Data> {
         let has_ip = trusted_first(group, |it| Some(it.ips != [None, None]));
         if !has_ip.contains(&true) {
@@ -225,8 +231,8 @@ impl Origin {
         chosen.concat()
     }
 
-    /// Keeps the first `records_max` by a hash of their RDATA: that spreads the choice over the networks,
-    /// and one instance that comes or goes replaces at most one record.
+    /// Retains the first `records_max` items, ordered by a hash of their RDATA. That spreads the
+    /// selection across networks, and adding or removing one instance replaces at most one record.
     fn limit<T>(&self, mut all: Vec<T>, rdata: impl Fn(&T) -> &[u8]) -> (Vec<T>, usize) {
         let left_out = all.len().saturating_sub(self.settings.records_max.into());
         if left_out > 0 {
@@ -236,7 +242,8 @@ impl Origin {
         (all, left_out)
     }
 
-    /// Gives each of `names` all of `data`. A name that no message can carry is left out.
+    /// Builds a record for each combination of `names` and `data`, skipping names that cannot be
+    /// encoded.
     fn records(
         &self,
         names: impl IntoIterator<Item = String>,
@@ -278,7 +285,7 @@ impl Origin {
     }
 }
 
-/// The data that one instance brings to the names of its service.
+/// The data that one instance contributes to its service's names.
 struct Endpoint<'a> {
     view: &'a InstanceView,
     /// The IPv4 and the IPv6 address.
@@ -290,7 +297,7 @@ struct Endpoint<'a> {
     named: Option<IpAddr>,
 }
 
-/// Groups the instances of a service by tag; `None` has them all.
+/// Groups the instances of a service by tag. The `None` group holds all of them.
 fn by_tag<'a, 'v>(
     service: &str,
     endpoints: &'a [Endpoint<'v>],
@@ -308,7 +315,8 @@ fn by_tag<'a, 'v>(
     groups
 }
 
-/// Gathers the distinct values of the instances, sorted. Doubted instances count only if no other has one.
+/// Collects the distinct values of the instances, sorted. Instances on unreachable nodes are used
+/// only if no other has a value.
 fn trusted_first<'v, T: Ord>(
     group: &[&Endpoint<'v>],
     value: impl Fn(&Endpoint<'v>) -> Option<T>,
@@ -326,7 +334,7 @@ fn trusted_first<'v, T: Ord>(
         .unwrap_or_else(|| values(true))
 }
 
-/// Whether a name from the catalog has labels that stand for themselves: none is empty or a wildcard.
+/// Returns whether no label of a catalog name is empty or a wildcard.
 fn is_literal(name: &str) -> bool {
     name.split('.').all(|label| !matches!(label, "" | "*"))
 }

@@ -9,11 +9,12 @@ use super::tsig::Signer;
 use crate::config::settings::Settings;
 use crate::wire::question::{CLASS_IN, HEADER_OCTETS};
 
-/// A message takes no further record from this size on. A pointer can reach each name that begins below it.
+/// Size at which a message takes no further record. Any name that starts below it is within reach
+/// of a pointer.
 const MESSAGE_OCTETS: usize = 16_000;
 /// The two high bits that make an offset a pointer (RFC 1035 §4.1.4).
 const POINTER: u16 = 0xc000;
-/// Offsets of the header's counts of answers and of additional records.
+/// Header offsets of the answer count and the additional count.
 const ANSWERS: usize = 6;
 const ADDITIONALS: usize = 10;
 
@@ -40,14 +41,14 @@ impl Response {
         Self { empty, signer }
     }
 
-    /// Writes the only message of a request that fails.
+    /// Encodes the only message of a failed request.
     pub(super) fn failure(mut self, code: ResponseCode) -> Option<Vec<u8>> {
         self.empty.metadata.response_code = code;
         self.empty.metadata.authoritative = false;
         self.sign(self.empty.to_vec().ok()?)
     }
 
-    /// Writes a message with one record, or without it and with TC if that is longer than `octets_max`.
+    /// Encodes a message with one record, or an empty one with TC if that would exceed `max_bytes`.
     pub(super) fn single(mut self, record: Record, octets_max: u16) -> Option<Vec<u8>> {
         let message = self.unsigned(&mut std::iter::once(record).peekable())?;
         if message.len() + self.signer.as_ref().map_or(0, Signer::octets) <= octets_max.into() {
@@ -57,7 +58,7 @@ impl Response {
         self.sign(self.empty.to_vec().ok()?)
     }
 
-    /// Writes as many messages as `records` need.
+    /// Encodes as many messages as `records` need.
     pub(super) fn stream(
         mut self,
         records: impl Iterator<Item = Record>,
@@ -70,13 +71,16 @@ impl Response {
         })
     }
 
-    /// Fills one message. hickory would search all earlier names for each name that it compresses.
+    /// Fills one message by hand, because hickory would search all earlier names for each name that
+    /// it compresses.
     fn unsigned(&self, records: &mut Peekable<impl Iterator<Item = Record>>) -> Option<Vec<u8>> {
         let mut message = self.empty.to_vec().ok()?;
-        // An OPT record without options has 11 octets, and goes behind the answers.
+        // An OPT record without options is 11 bytes long, and must come after the answers.
         let opt = message.split_off(message.len() - self.empty.edns.as_ref().map_or(0, |_| 11));
         let (mut count, mut previous) = (0_u16, None);
         while let Some(record) = records.next_if(|_| message.len() < MESSAGE_OCTETS) {
+            // A repeated owner is a pointer to the previous one. A new owner is its labels, then a
+            // pointer to the zone in the question.
             let offset = match &previous {
                 Some((owner, offset)) if *owner == record.owner && !record.owner.is_empty() => {
                     *offset

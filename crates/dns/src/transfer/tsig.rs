@@ -9,10 +9,10 @@ use herald_base::clock;
 
 use crate::config::options::TransferOptions;
 
-/// Seconds by which two clocks may differ (RFC 8945 §10).
+/// Permitted clock skew, in seconds (RFC 8945 §10).
 const FUDGE: u16 = 300;
 
-/// Makes the configured key, if there is one.
+/// Builds the configured key, if there is one.
 pub(super) fn key(options: &TransferOptions) -> Option<TSigner> {
     let name = Name::from_ascii(options.key_name.as_ref()?).ok()?;
     let secret = options.key_secret.as_ref()?.0.clone();
@@ -23,13 +23,13 @@ pub(super) fn key(options: &TransferOptions) -> Option<TSigner> {
 pub(super) struct Signer {
     /// `None` for an error that must not be signed (RFC 8945 §5.3.2).
     key: Option<TSigner>,
-    /// The record of the request, then that of the message before.
+    /// The TSIG record of the request at first, and then that of the previous message.
     previous: Record<TSIG>,
     is_first: bool,
 }
 
 impl Signer {
-    /// Verifies `request`, which was read from `octets`. `None` if it is not signed.
+    /// Verifies `request`, which was decoded from `bytes`. Returns `None` if it is not signed.
     pub(super) fn of(request: &Message, octets: &[u8], key: Option<TSigner>) -> Option<Self> {
         let mut previous = request.signature()?.clone();
         let tsig = &mut previous.data;
@@ -39,7 +39,7 @@ impl Signer {
         // RFC 8945 §5.2 gives the order: key, MAC, time.
         let (key, error) = match key {
             None => (None, Some(TsigError::BadKey)),
-            // No clock is that early, and hickory subtracts the one from the other.
+            // No real clock is this early, and hickory subtracts the fudge from the time.
             Some(_) if tsig.time < tsig.fudge.into() => (None, Some(TsigError::BadSig)),
             Some(key) if key.verify_message_byte(octets, None, true).is_err() => {
                 (None, Some(TsigError::BadSig))
@@ -54,31 +54,32 @@ impl Signer {
         })
     }
 
-    /// Tells why the request is not authentic.
+    /// Returns why the request failed verification, if it did.
     pub(super) fn error(&self) -> Option<TsigError> {
         self.previous.data.error
     }
 
-    /// Gives the most octets that its record adds to a message.
+    /// Returns the maximum number of bytes that the TSIG record adds to a message.
     pub(super) fn octets(&self) -> usize {
-        // The fixed fields, the algorithm's name and the MAC take 71.
+        // The fixed fields, the algorithm name and the MAC take 71 bytes.
         self.previous.name.len() + 1 + 71
     }
 
-    /// Encodes the TSIG record that is to follow `message`.
+    /// Encodes the TSIG record to append to `message`.
     pub(super) fn sign(&mut self, message: &[u8]) -> Option<Vec<u8>> {
         let (name, before) = (self.previous.name.clone(), &self.previous.data);
         let mut tsig = before.clone().set_mac(Vec::new());
         (tsig.time, tsig.fudge, tsig.other) = (now(), FUDGE, Vec::new());
         if tsig.error == Some(TsigError::BadTime) {
-            // RFC 8945 §5.2.3: the client's time is signed, and the server's is told.
+            // RFC 8945 §5.2.3: sign the client's time, and report the server's.
             (tsig.time, tsig.other) = (before.time, time_octets(now()).to_vec());
         }
         if let Some(key) = &self.key {
             let signed = if self.is_first {
                 key.encode_response_tbs(&before.mac, message, &tsig).ok()?
             } else {
-                // RFC 8945 §5.3.1: later messages sign the MAC before, themselves and the timers.
+                // RFC 8945 §5.3.1: later messages sign the previous MAC, their own bytes and the
+                // timers.
                 let length = u16::try_from(before.mac.len()).ok()?.to_be_bytes();
                 let (time, fudge) = (time_octets(tsig.time), FUDGE.to_be_bytes());
                 [&length[..], &before.mac, message, &time, &fudge].concat()
@@ -94,7 +95,7 @@ impl Signer {
     }
 }
 
-/// Gives the time of a signature: seconds since 1970.
+/// Returns the time for a signature, in seconds since 1970.
 pub(super) fn now() -> u64 {
     clock::since_epoch().as_secs()
 }

@@ -1,4 +1,4 @@
-//! How far this server's memory may lag behind the cluster.
+//! Tracks how far this server's memory may lag behind the cluster.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
@@ -7,15 +7,16 @@ use tokio::sync::SetOnce;
 
 use herald_base::clock;
 
-/// Stands in place of a time while this server leads.
+/// Sentinel stored instead of a time while this server is the leader.
 const LEADING: i64 = i64::MAX;
 
-/// The time of the last contact with a leader. The agent writes it, DNS workers read it; lock-free.
+/// The time of the last contact with a leader. The agent writes it and DNS workers read it, without
+/// locks.
 #[derive(Debug, smart_default::SmartDefault)]
 pub struct Freshness {
-    /// Set once a first state is in memory.
+    /// Set once the initial state is in memory.
     loaded: SetOnce<()>,
-    /// Milliseconds between `start` and the last word from a leader, or [`LEADING`].
+    /// Milliseconds from `start` to the last contact with a leader, or [`LEADING`].
     #[default(AtomicI64::new(LEADING))]
     heard: AtomicI64,
     #[default(clock::monotonic())]
@@ -23,43 +24,45 @@ pub struct Freshness {
 }
 
 impl Freshness {
-    /// The greatest age: that of a server which has heard from no leader since its start. It is below the
-    /// default of `max_stale`, so that such a server keeps no query waiting for a leader.
+    /// The maximum age, used for a server that has not heard from any leader since it started. It
+    /// is below the default of `max_stale`, so that such a server does not hold queries to wait for
+    /// a leader.
     pub const UNHEARD: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-    /// No state is loaded yet; this server counts as the leader until told otherwise.
+    /// Creates a tracker with no state loaded. The server counts as the leader until told
+    /// otherwise.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A state is loaded and this server leads, as a single server does once it has started.
+    /// Creates a tracker for a leader whose state is loaded, such as a single server after startup.
     pub fn fresh() -> Self {
         let freshness = Self::new();
         freshness.set_loaded();
         freshness
     }
 
-    /// A first state of the catalog is in memory; before this, queries for names wait.
+    /// Marks the initial catalog state as loaded. Until then, queries for names wait.
     pub fn set_loaded(&self) {
         if !self.is_loaded() {
-            // Another thread may have been faster.
+            // Another thread may have set it first.
             drop(self.loaded.set(()));
         }
     }
 
-    /// Waits until a first state is in memory, or until `limit`.
+    /// Waits until the initial state is loaded, or until `deadline`.
     pub(crate) async fn loaded_by(&self, limit: tokio::time::Instant) {
         if !self.is_loaded() {
             drop(tokio::time::timeout_at(limit, self.loaded.wait()).await);
         }
     }
 
-    /// This server leads: what it answers is never stale.
+    /// Marks this server as the leader, whose answers are never stale.
     pub fn lead(&self) {
         self.heard.store(LEADING, Ordering::Relaxed);
     }
 
-    /// This server follows and heard from its leader `ago`.
+    /// Marks this server as a follower whose last contact with the leader was `ago`.
     pub fn heard(&self, ago: Duration) {
         let then = self.now().saturating_sub(millis(ago.min(Self::UNHEARD)));
         self.heard.store(then, Ordering::Relaxed);
@@ -69,17 +72,17 @@ impl Freshness {
         millis(clock::monotonic().duration_since(self.start))
     }
 
-    /// Whether a first state is in memory.
+    /// Returns whether the initial state is in memory.
     pub fn is_loaded(&self) -> bool {
         self.loaded.initialized()
     }
 
-    /// Whether this server leads, so that nothing it answers is older than what others know.
+    /// Returns whether this server is the leader, so that its answers are never stale.
     pub fn leads(&self) -> bool {
         self.heard.load(Ordering::Relaxed) == LEADING
     }
 
-    /// Time since this server last heard from a leader; zero while it leads, which is told without
+    /// Returns the time since the last contact with a leader. On the leader it returns zero without
     /// reading a clock.
     pub fn age(&self) -> Duration {
         match self.heard.load(Ordering::Relaxed) {

@@ -1,10 +1,11 @@
-//! The upstream that the slow path asks when this agent's memory is not enough, and its replies.
+//! The upstream that the slow path queries when this agent's memory is not enough, and its results.
 //!
-//! On a server that is how new the memory is: the leader tells. On a client agent it is also names:
-//! memory has those that clients have asked for, and servers tell of the others. On both it is the
-//! results of prepared queries, which the API selects, and the names of other datacenters.
+//! A server asks the leader whether its memory is up to date. A client agent also asks for names:
+//! its memory holds only those that clients have queried, and the servers supply the rest. Both use
+//! the upstream to execute prepared queries and to look up names in other datacenters.
 //!
-//! **Invariant**: an answer is made of memory and these replies, once everything that it lacked is known.
+//! **Invariant**: an answer is built from memory and these results, once every miss has been
+//! resolved.
 
 pub(crate) mod foreign;
 pub(crate) mod freshness;
@@ -29,73 +30,73 @@ use self::foreign::{Datacenters, LIST_TIME};
 use crate::config::settings::Settings;
 use crate::wire::edns::Code;
 
-/// Most things that are asked for one query: names that a name may denote, and those in a chain of
-/// aliases.
+/// Maximum number of upstream lookups per query, covering the possible readings of a name and the
+/// names in an alias chain.
 const ASKED_MAX: usize = 16;
-/// Most instances that are taken from a prepared query: no message has room for more records.
+/// Maximum number of instances taken from a prepared query. No message can hold more records.
 const INSTANCES_MAX: i64 = 4_096;
-/// Most prepared queries that run at a time: they must leave room in the slow path for other names.
+/// Maximum number of concurrent prepared queries, so that other names still get slow path capacity.
 const QUERIES_MAX: usize = 256;
-/// Further time for an answer that may need another datacenter.
+/// Extra time allowed for an answer that may need another datacenter.
 pub(super) const WAN_TIME: Duration = Duration::from_millis(900);
-/// Longest wait for one datacenter of a failover.
+/// Maximum wait per datacenter during failover.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The source of the data that memory lacks.
+/// The source of data that is missing from memory.
 #[derive(Clone, Debug, Default)]
 pub enum Upstream {
-    /// There is no upstream: memory is all there is.
+    /// There is no upstream, so answers come from memory only.
     #[default]
     Nobody,
-    /// The leader, by way of the server's API, once this server takes part in the cluster.
+    /// The leader, through this server's API, once the server has joined the cluster.
     Leader(Arc<OnceLock<Api>>, QueryRoom),
-    /// Servers, by way of the client agent's views and its API.
+    /// The servers, through the client agent's views and API.
     Servers(Views, Arc<Api>, QueryRoom),
 }
 
-/// Bounds the prepared queries that run at a time. Clones share it.
+/// Limits concurrent prepared queries. Clones share the limit.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct QueryRoom {
     turns: Turns,
     #[default(Arc::new(Semaphore::new(QUERIES_MAX)))]
     places: Arc<Semaphore>,
-    /// Places for the queries of other datacenters, which may be silent.
+    /// Separate permits for queries to remote datacenters, which may not respond.
     #[default(Arc::new(Semaphore::new(QUERIES_MAX / 2)))]
     foreign_places: Arc<Semaphore>,
 }
 
-/// A fact that the upstream must give before a query can be answered.
+/// What must be fetched from the upstream before a query can be answered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LookupMiss {
-    /// The certainty that memory is as new as the leader's.
+    /// Confirmation that memory has caught up with the leader.
     Freshness,
-    /// Something that memory may not have.
+    /// A name that may be missing from memory.
     Name {
         /// The service, node or address.
         wanted: ViewKey,
-        /// Whether it is to be as new as the leader knows it, whatever is in memory.
+        /// Whether the result must reflect the leader's state, whatever is in memory.
         fresh: bool,
     },
     /// The result of a prepared query.
     Query(Box<QueryCall>),
     /// The list of the datacenters, on a client agent.
     Datacenters,
-    /// Something that the views of another datacenter may not have.
+    /// A name that may be missing from the views of a remote datacenter.
     Foreign(ForeignName),
 }
 
-/// A service or node of another datacenter.
+/// A service or node in a remote datacenter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForeignName {
     pub(super) datacenter: Datacenter,
     pub(super) wanted: ViewKey,
-    /// Whether it is to be as new as the leader there knows it.
+    /// Whether the result must reflect the state of that datacenter's leader.
     pub(super) fresh: bool,
-    /// Whether further datacenters may have to be asked after this one.
+    /// Whether more datacenters may have to be tried after this one.
     pub(super) is_failover: bool,
 }
 
-/// A request to run a prepared query.
+/// A request to execute a prepared query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryCall {
     name: String,
@@ -104,9 +105,9 @@ pub struct QueryCall {
     datacenter: Datacenter,
     /// This agent's node.
     agent: String,
-    /// Whether the result is to be as new as the leader's state.
+    /// Whether the result must reflect the leader's state.
     fresh: bool,
-    /// Whether a stale result will do if there is no fresh one.
+    /// Whether a stale result is acceptable if no fresh one is available.
     allow_stale: bool,
 }
 
@@ -124,7 +125,7 @@ impl QueryCall {
     }
 }
 
-/// The upstream's replies for one query.
+/// The results fetched from the upstream for one query.
 #[derive(Clone, Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a reply of its own")]
 pub struct UpstreamFacts {
@@ -132,31 +133,31 @@ pub struct UpstreamFacts {
     pub(super) leader: Leader,
     /// Whether there is no upstream to ask for names.
     pub(super) alone: bool,
-    /// Whether the prepared query that the name denotes was run.
+    /// Whether the prepared query that the name refers to has been executed.
     pub(super) has_run_query: bool,
     /// Its result; `None` if there is no such query.
     pub(super) query: Option<QueryInstances>,
     /// Whether the servers have just listed the datacenters.
     pub(super) has_datacenters: bool,
-    /// The replies of other datacenters.
+    /// The results from remote datacenters.
     foreign: Vec<(Datacenter, Self)>,
-    /// Whether this datacenter has failed to answer.
+    /// Whether this datacenter failed to respond.
     is_lost: bool,
 }
 
-/// Whether the leader was asked.
+/// The outcome of catching up with the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Leader {
     #[default]
     NotAsked,
-    /// Memory is as new as the leader's.
+    /// Memory has caught up with the leader.
     Followed,
-    /// It could not be reached: memory is as old as it is.
+    /// The leader could not be reached, so memory may be stale.
     Lost,
 }
 
 impl UpstreamFacts {
-    /// No facts, and no upstream to ask.
+    /// Returns the empty results of an agent that has no upstream.
     pub(super) fn alone() -> Self {
         Self {
             leader: Leader::Lost,
@@ -167,19 +168,19 @@ impl UpstreamFacts {
         }
     }
 
-    /// Gives the replies of another datacenter.
+    /// Returns the results from a remote datacenter.
     pub(super) fn of(&self, datacenter: &Datacenter) -> &Self {
         static NONE: LazyLock<UpstreamFacts> = LazyLock::new(UpstreamFacts::default);
         let found = self.foreign.iter().find(|(name, _)| name == datacenter);
         found.map_or(&NONE, |(_, facts)| facts)
     }
 
-    /// Whether its datacenter has failed to answer, and is not asked again for this query.
+    /// Returns whether the datacenter failed to respond. It is not tried again for this query.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost
     }
 
-    /// Asks another datacenter for a name, and notes what that comes to.
+    /// Looks up a name in a remote datacenter and records the outcome.
     async fn ask(&mut self, datacenters: &Datacenters, name: ForeignName, limit: Instant) {
         let ForeignName {
             datacenter,
@@ -193,7 +194,7 @@ impl UpstreamFacts {
             limit
         };
         let want = |wanted| datacenters.want(&datacenter, wanted, fresh, limit);
-        // The other spelling would be asked for next, which takes another round trip.
+        // Prefetch the alternative spelling, which would otherwise cost a second round trip.
         let other = OptionFuture::from(respelled(&wanted).filter(|_| !fresh).map(want));
         let presence = tokio::select! {
             biased;
@@ -206,7 +207,7 @@ impl UpstreamFacts {
             None if fresh => (facts.leader, facts.names) = (Leader::Lost, Vec::new()),
             None => {
                 facts.is_lost = true;
-                // With `_` for `-` it may be in memory.
+                // The spelling with `_` for `-` may be in memory.
                 facts
                     .names
                     .extend(respelled(&wanted).map(|_| (wanted, Presence::Missing)));
@@ -218,9 +219,9 @@ impl UpstreamFacts {
 }
 
 impl Upstream {
-    /// Makes an answer by `attempt`, which says what it lacks for one, asking for that until `limit`,
-    /// and [`WAN_TIME`] longer where other datacenters may be asked. Fails with the extended error of
-    /// the SERVFAIL.
+    /// Calls `attempt` until it produces an answer, fetching whatever it reports as missing. Gives
+    /// up at `deadline`, or [`WAN_TIME`] later if remote datacenters may be involved. The error is
+    /// the extended error code for the SERVFAIL.
     pub(super) async fn settle<T>(
         &self,
         datacenters: &Datacenters,
@@ -243,8 +244,8 @@ impl Upstream {
                     return attempt(&known).ok().flatten().ok_or(Code::NotReady);
                 }
                 Err(LookupMiss::Foreign(name)) => known.ask(datacenters, name, far).await,
-                // Half of the time is kept for a stale result, if that is allowed. Otherwise all of it
-                // is needed: a failover spends a second on a silent datacenter.
+                // Reserve half the time for a stale result, if that is allowed. Otherwise use all
+                // of it: a failover spends a second on each unresponsive datacenter.
                 Err(LookupMiss::Query(call)) if call.fresh => {
                     let now = clock::now();
                     let attempts = if call.allow_stale { 2 } else { 1 };
@@ -257,15 +258,18 @@ impl Upstream {
                     (known.has_run_query, known.query) = (true, self.run(&call, far).await?);
                 }
                 Err(LookupMiss::Name { wanted, fresh }) => {
-                    // From now on the name is answered at once, so its failover must be known too.
+                    // Later queries for the name skip the slow path, so its failover must be loaded
+                    // too.
                     let want = self.want(datacenters, wanted.clone(), fresh, limit);
                     match datacenters.with_failovers(want, limit).await {
                         Ok(presence) => known.names.push((wanted, presence)),
+                        // Without a leader, start over and settle for stale data.
                         Err(_) if fresh => {
                             known.leader = Leader::Lost;
                             known.names.clear();
                         }
-                        // With `_` for `-` it may be in memory: then no server need be asked.
+                        // The spelling with `_` for `-` may be in memory, in which case no server
+                        // is needed.
                         Err(unanswered) if respelled(&wanted).is_some() => {
                             known.names.push((wanted, Presence::Missing));
                             return attempt(&known).ok().flatten().ok_or(unanswered);
@@ -278,7 +282,7 @@ impl Upstream {
         Err(Code::NoReachableAuthority)
     }
 
-    /// Has a server run a prepared query; `None` if there is no such query.
+    /// Executes a prepared query on a server. Returns `None` if there is no such query.
     pub(super) async fn run(
         &self,
         call: &QueryCall,
@@ -352,7 +356,8 @@ impl Upstream {
     }
 }
 
-/// Gives the service with `_` in the place of each `-`, which is looked up if this one is missing.
+/// Returns the service name with each `-` replaced by `_`, which is tried if the original is
+/// missing.
 fn respelled(wanted: &ViewKey) -> Option<ViewKey> {
     match wanted {
         ViewKey::Service(name) if name.as_str().contains('-') => name

@@ -1,6 +1,7 @@
-//! Writes names into an answer, compressed (RFC 1035 §4.1.4) where that is allowed and not turned off.
+//! Writes names into an answer, compressed (RFC 1035 §4.1.4) where that is allowed and enabled.
 //!
-//! Owns which ends of names are in the message already; `encode` writes the records around them.
+//! This module tracks which name suffixes are already in the message. `encode` writes the records
+//! around the names.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -8,22 +9,22 @@ use super::message::{Message, Unwritten};
 use super::name::{NAME_OCTETS_MAX, Name, labels};
 use super::question::HEADER_OCTETS;
 
-/// Where no compression pointer leads any more: it has 14 bits (RFC 1035 §4.1.4).
+/// First offset that a 14-bit compression pointer cannot reach (RFC 1035 §4.1.4).
 const POINTER_END: usize = 0x4000;
 /// Pointer to the question's name.
 const QUESTION_POINTER: [u8; 2] = [0xc0, 0x0c];
 
-/// A name already in the message.
+/// The position of a name that is already in the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// Where it starts.
+    /// Offset of its first byte.
     pub(crate) at: usize,
-    /// Its octets as written: labels, then the root or a pointer.
+    /// Its length as written: the labels, then the root or a pointer.
     pub(crate) octets: usize,
 }
 
 impl Place {
-    /// Returns the end of a name that was written in full, without its first `bytes`.
+    /// Returns the suffix of an uncompressed name that remains after skipping `bytes`.
     pub(crate) fn without_first(self, bytes: usize) -> Self {
         Self {
             at: self.at + bytes,
@@ -35,9 +36,9 @@ impl Place {
 /// A name to write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum NameParts<'a> {
-    /// The name asked, in its letter case.
+    /// The query name, in its original letter case.
     Question,
-    /// One that is in the message already.
+    /// A name that is already in the message.
     Again(Place),
     /// The apex of the zone.
     Apex,
@@ -45,16 +46,16 @@ pub(crate) enum NameParts<'a> {
     NameServer,
     /// `hostmaster.<zone>`.
     Hostmaster,
-    /// `<labels>.node.<datacenter>.<zone>`; the labels in wire format without a root.
+    /// `<labels>.node.<datacenter>.<zone>`, with the labels in wire format and without the root.
     Node(&'a [u8]),
     /// `<labels>.service.<datacenter>.<zone>`, likewise.
     Service(&'a [u8]),
-    /// A whole name in wire format with its root; never compressed.
+    /// A complete name in wire format, including the root. Never compressed.
     Whole(&'a [u8]),
 }
 
 impl NameParts<'_> {
-    /// The name asked from one of its labels on.
+    /// Returns the suffix of the query name that starts at `label`.
     pub(crate) fn end_of_question(name: &Name, label: usize) -> Self {
         let start = name.start(label);
         Self::Again(Place {
@@ -64,24 +65,23 @@ impl NameParts<'_> {
     }
 }
 
-/// A name to write in full: RDATA of types that are newer than RFC 1035 is not compressed (RFC 3597
-/// §4).
+/// A name to write uncompressed, as the RDATA of types newer than RFC 1035 requires (RFC 3597 §4).
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum WholeName<'a> {
     /// `<hex>.addr.<datacenter>.<zone>`.
     Address(IpAddr),
-    /// `<labels>.node.<datacenter>.<zone>`; the labels in wire format without a root.
+    /// `<labels>.node.<datacenter>.<zone>`, with the labels in wire format and without the root.
     Node(&'a [u8]),
-    /// `<hex>.<name>`, the name in wire format with its root.
+    /// `<hex>.<name>`, with the name in wire format, including the root.
     Below(IpAddr, &'a [u8]),
     /// A host name in wire format with its root.
     Host(&'a [u8]),
 }
 
 impl Message<'_> {
-    /// Lets generated names end in those of the question, `name`: its zone, whose first label is
-    /// `zone_label`, and the datacenter before it. Only where the letters are the same, so that the
-    /// client's play with their case (0x20) stays in its own question.
+    /// Lets generated names point to suffixes of the query name `name`: its zone, which starts at
+    /// `zone_label`, and the datacenter before that. The letter case must match, so that the
+    /// client's 0x20 case randomization does not leak out of the question.
     pub(crate) fn reuse_question(&mut self, name: &Name, zone_label: usize) {
         let at = |label: usize| HEADER_OCTETS + name.start(label);
         let zone_at = at(zone_label);
@@ -97,19 +97,19 @@ impl Message<'_> {
     }
 
     fn is_at(&self, at: usize, octets: &[u8]) -> bool {
-        // Lengths differ more often than letters do.
+        // Compare the label length first, which differs more often than the letters.
         self.buffer.get(at) == octets.first()
             && self.buffer.get(at..at + octets.len()) == Some(octets)
     }
 
-    /// Whether `name`, in wire format with its root, is the name asked.
+    /// Returns whether `name`, in wire format with its root, is the query name.
     pub(crate) fn is_question(&self, name: &[u8]) -> bool {
         let asked = self.buffer.get(HEADER_OCTETS..HEADER_OCTETS + name.len());
         asked.is_some_and(|asked| asked.eq_ignore_ascii_case(name))
     }
 
-    /// Whether `name`, in wire format with its root, is the one that `written` stands for: the name
-    /// asked, or one written whole.
+    /// Returns whether `name`, in wire format with its root, equals `written`. Only the query name
+    /// and names written uncompressed can match.
     pub(crate) fn is_same(&self, written: NameParts<'_>, name: &[u8]) -> bool {
         match written {
             NameParts::Question => self.is_question(name),
@@ -118,7 +118,7 @@ impl Message<'_> {
         }
     }
 
-    /// Octets of a name in the message, in wire format as written.
+    /// Returns the bytes of a name in the message, as written.
     pub(crate) fn octets(&self, place: Place) -> &[u8] {
         self.buffer
             .get(place.at..place.at + place.octets)
@@ -132,7 +132,7 @@ impl Message<'_> {
         Some((0xc000 | at).to_be_bytes())
     }
 
-    /// Writes a name. Where it is now.
+    /// Writes a name and returns its position.
     pub(crate) fn name(&mut self, name: NameParts<'_>) -> Result<Place, Unwritten> {
         let at = self.at;
         match name {
@@ -172,7 +172,7 @@ impl Message<'_> {
         })
     }
 
-    /// Writes a name in full. Where it is now; names after it may end in its end.
+    /// Writes a name uncompressed and returns its position. Later names may point to its suffix.
     pub(crate) fn whole_name(&mut self, name: WholeName<'_>) -> Result<Place, Unwritten> {
         let at = self.at;
         match name {
@@ -202,7 +202,7 @@ impl Message<'_> {
         })
     }
 
-    /// An address as one label.
+    /// Writes an address as one hexadecimal label.
     fn hexadecimal(&mut self, ip: IpAddr) -> Result<(), Unwritten> {
         match ip {
             IpAddr::V4(ip) => self.put(&hexadecimal_v4(ip)),
@@ -215,7 +215,7 @@ impl Message<'_> {
         self.put(&self.zone.names_end)
     }
 
-    /// Copies octets of a name that is in the message; a pointer at their end stays right.
+    /// Copies a name that is already in the message. A trailing pointer remains valid.
     fn copy(&mut self, from: usize, octets: usize) -> Result<(), Unwritten> {
         let end = self.at + octets;
         if end > self.end || end > self.buffer.len() || from + octets > self.at {
@@ -226,7 +226,7 @@ impl Message<'_> {
         Ok(())
     }
 
-    /// Names have at most 255 octets (RFC 1035 §2.3.4).
+    /// Checks the limit of 255 bytes per name (RFC 1035 §2.3.4).
     fn validate_length(&self, labels: &[u8], keyword: &[u8]) -> Result<(), Unwritten> {
         if labels.len() + keyword.len() + self.zone.names_end.len() > NAME_OCTETS_MAX {
             return Err(Unwritten::Unencodable);
@@ -269,7 +269,7 @@ impl Message<'_> {
         self.put(&self.zone.wire)
     }
 
-    /// This position, if a pointer may lead to it.
+    /// Returns the current offset, if a compression pointer may refer to it.
     #[inline]
     fn here(&self) -> Option<u16> {
         let at = u16::try_from(self.at).ok();
@@ -277,7 +277,7 @@ impl Message<'_> {
     }
 }
 
-/// Octets of the uncompressed name at the start of `wire`, with its root.
+/// Returns the length of the uncompressed name at the start of `wire`, including the root.
 fn whole_octets(wire: &[u8]) -> usize {
     1 + labels(wire).map(|label| 1 + label.len()).sum::<usize>()
 }
@@ -298,8 +298,8 @@ fn hexadecimal_v6(ip: Ipv6Addr) -> [u8; 33] {
     label
 }
 
-/// Eight lower-case digits, all at once: each half octet is moved to an octet of its own, and those
-/// above 9 are moved on to the letters.
+/// Formats `word` as eight lower-case hex digits in parallel: each nibble is spread into its own
+/// byte, and values above 9 are shifted up to the letters.
 fn hexadecimal(word: u32) -> [u8; 8] {
     let mut halves = u64::from(word);
     halves = (halves | halves << 16) & 0x0000_ffff_0000_ffff;

@@ -1,5 +1,5 @@
-//! EDNS (RFC 6891): what the OPT record of a query says, and the extended errors (RFC 8914) that
-//! the one of an answer carries. `encode` writes it.
+//! EDNS (RFC 6891): parses a query's OPT record, and defines the extended errors (RFC 8914) that an
+//! answer can carry. `encode` writes the answer's OPT record.
 
 use std::net::IpAddr;
 
@@ -7,25 +7,25 @@ use herald_types::ShortText;
 
 /// Option code of the client subnet (RFC 7871 §6).
 pub(crate) const OPTION_SUBNET: u16 = 8;
-/// Longest client subnet option: its head and an IPv6 address.
+/// Maximum size of a client subnet option: its header and an IPv6 address.
 const SUBNET_OCTETS_MAX: usize = 4 + 16;
-/// Longest text of an extended error, in octets; longer texts are cut.
+/// Maximum length of an extended error's text. Longer texts are truncated.
 const TEXT_OCTETS_MAX: usize = 160;
 
 /// The content of a query's OPT record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Edns {
-    /// Octets of UDP payload that the client accepts, as sent.
+    /// The UDP payload size that the client advertised.
     pub(crate) size: u16,
-    /// Version; herald speaks 0.
+    /// The EDNS version. herald supports version 0.
     pub(crate) version: u8,
-    /// The client subnet, to be sent back.
+    /// The client subnet, which is echoed in the answer.
     pub(crate) subnet: Option<Subnet>,
 }
 
 impl Edns {
-    /// Reads an OPT record. `None` if it is against the format; options of another version than 0
-    /// are not read, since their format is not known.
+    /// Parses an OPT record, or returns `None` if it is malformed. Options are skipped for versions
+    /// other than 0, since their format is unknown.
     pub(crate) fn read(class: u16, ttl: [u8; 4], rdata: &[u8]) -> Option<Self> {
         let [_, version, _, _] = ttl;
         let mut edns = Self {
@@ -39,8 +39,8 @@ impl Edns {
         Some(edns)
     }
 
-    /// Checks that options fill the RDATA and keeps the first client subnet. Others are not known
-    /// here and ignored (RFC 6891 §6.1.2).
+    /// Checks that the options fill the RDATA exactly, and stores the first client subnet. Other
+    /// options are ignored (RFC 6891 §6.1.2).
     fn read_options(&mut self, rdata: &[u8]) -> Option<()> {
         let mut rest = rdata;
         while !rest.is_empty() {
@@ -56,7 +56,7 @@ impl Edns {
         Some(())
     }
 
-    /// Marks the answer as valid for the client's subnet alone (RFC 7871 §7.2.1).
+    /// Marks the answer as valid only for the client's subnet (RFC 7871 §7.2.1).
     pub(crate) fn scoped(mut self) -> Self {
         if let Some(Subnet {
             data: [_, _, prefix, scope, ..],
@@ -68,14 +68,14 @@ impl Edns {
         self
     }
 
-    /// Octets of the answer's OPT record without extended errors.
+    /// Returns the size of the answer's OPT record, excluding extended errors.
     pub(crate) fn octets(&self) -> usize {
         11 + self.subnet.map_or(0, |subnet| 4 + subnet.octets().len())
     }
 }
 
-/// The client subnet option's data as it goes back: the scope is 0, since only the answers of
-/// prepared queries depend on where the client is (RFC 7871 §7.2.1).
+/// The client subnet option as it is echoed. The scope is 0, because only prepared queries depend
+/// on the client's location (RFC 7871 §7.2.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Subnet {
     data: [u8; SUBNET_OCTETS_MAX],
@@ -83,7 +83,8 @@ pub(crate) struct Subnet {
 }
 
 impl Subnet {
-    /// RFC 7871 §7.1.1: too few or too many address octets, or bits beyond the prefix, are FORMERR.
+    /// Parses the option. A wrong address length or bits set beyond the prefix are FORMERR
+    /// (RFC 7871 §7.1.1).
     fn read(option: &[u8]) -> Option<Self> {
         let (&[family0, family1, prefix, _scope], address) = option.split_first_chunk()?;
         let bits = match u16::from_be_bytes([family0, family1]) {
@@ -110,7 +111,7 @@ impl Subnet {
         })
     }
 
-    /// Gives the first address of the subnet; `None` if the client withholds it.
+    /// Returns the first address of the subnet, or `None` if the client withholds it.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         match self.data {
             [_, _, 0, ..] => None,
@@ -119,7 +120,7 @@ impl Subnet {
         }
     }
 
-    /// The option's data.
+    /// Returns the option's data.
     pub(crate) fn octets(&self) -> &[u8] {
         self.data.get(..self.length).unwrap_or_default()
     }
@@ -140,7 +141,7 @@ pub(crate) enum Code {
     NoReachableAuthority = 22,
 }
 
-/// EXTRA-TEXT of an extended error, for people.
+/// The human-readable EXTRA-TEXT of an extended error.
 pub(crate) type Text = ShortText<TEXT_OCTETS_MAX>;
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! Writes an answer over its query: the question stays, to the letter, and everything after it is
+//! Writes an answer over its query. The question is left untouched, and everything after it is
 //! overwritten.
 //!
-//! Owns the form of records and the counts in the header; `compress` writes the
-//! names in them. Which records there are is for others to say.
+//! This module encodes records and the header counts, and `compress` writes the names in them.
+//! Callers decide which records to write.
 //!
-//! **Invariant**: what does not fit changes nothing that counts: every record is written whole or
-//! rolled back, so the message is well-formed at any time.
+//! **Invariant**: each record is either written completely or rolled back, so the message is
+//! well-formed at all times.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -43,7 +43,7 @@ pub(crate) mod rtype {
     pub(crate) const IXFR: u16 = 251;
     /// Zone transfer (RFC 5936).
     pub(crate) const AXFR: u16 = 252;
-    /// Everything (RFC 1035 §3.2.3).
+    /// All types (RFC 1035 §3.2.3).
     pub(crate) const ANY: u16 = 255;
 }
 
@@ -52,17 +52,17 @@ pub(crate) mod rtype {
 pub(crate) enum Rcode {
     /// No error.
     NoError = 0,
-    /// The query is against the format.
+    /// The query is malformed.
     FormErr = 1,
-    /// It cannot be answered now.
+    /// The query cannot be answered right now.
     ServFail = 2,
     /// The name does not exist.
     NxDomain = 3,
-    /// Not built.
+    /// The operation is not implemented.
     NotImp = 4,
-    /// Not answered here.
+    /// The server declines to answer the query.
     Refused = 5,
-    /// EDNS version above herald's.
+    /// The EDNS version is not supported.
     BadVers = 16,
 }
 
@@ -78,7 +78,7 @@ pub(crate) struct Conclusion {
 }
 
 impl Message<'_> {
-    /// Writes one record whole, or nothing of it.
+    /// Writes one record, rolling it back if it fails.
     fn record(
         &mut self,
         section: Section,
@@ -99,7 +99,7 @@ impl Message<'_> {
         written
     }
 
-    /// A or AAAA.
+    /// Writes an A or AAAA record.
     pub(crate) fn address(
         &mut self,
         section: Section,
@@ -118,8 +118,8 @@ impl Message<'_> {
         written.map(drop)
     }
 
-    /// SRV (RFC 2782) with priority 1 as an answer. Where the target was written: "name compression
-    /// is not to be used for this field."
+    /// Writes an SRV record with priority 1 to the answer section, and returns the position of its
+    /// target. RFC 2782 says of the target: "name compression is not to be used for this field."
     pub(crate) fn srv(
         &mut self,
         ttl: u32,
@@ -129,6 +129,7 @@ impl Message<'_> {
     ) -> Result<Place, Unwritten> {
         self.record(Section::Answer, |message| {
             message.name(NameParts::Question)?;
+            // RDATA starts after the type, class, TTL and length.
             let start = message.at + 10;
             let [ttl0, ttl1, ttl2, ttl3] = ttl.to_be_bytes();
             let ([w0, w1], [p0, p1]) = (weight.to_be_bytes(), port.to_be_bytes());
@@ -142,7 +143,8 @@ impl Message<'_> {
         })
     }
 
-    /// A record whose RDATA is one name: CNAME, NS, PTR. Where that name was written.
+    /// Writes a record whose RDATA is one name (CNAME, NS or PTR), and returns that name's
+    /// position.
     pub(crate) fn pointer(
         &mut self,
         section: Section,
@@ -161,7 +163,7 @@ impl Message<'_> {
         })
     }
 
-    /// A record with ready RDATA: TXT.
+    /// Writes a record with pre-encoded RDATA, such as TXT, and returns the position of its owner.
     pub(crate) fn ready(
         &mut self,
         section: Section,
@@ -179,7 +181,8 @@ impl Message<'_> {
         })
     }
 
-    /// SOA. `owner` is the apex or a name below it; the name servers are below this message's zone.
+    /// Writes an SOA record. `owner` is the apex or a name below it. The names in the RDATA are
+    /// below this message's zone.
     pub(crate) fn soa(
         &mut self,
         section: Section,
@@ -201,17 +204,18 @@ impl Message<'_> {
         written.map(drop)
     }
 
-    /// Writes header and OPT record. Octets of the whole message.
+    /// Writes the header and the OPT record, and returns the length of the message.
     pub(crate) fn finish(
         &mut self,
         conclusion: Conclusion,
         edns: Option<&Edns>,
         errors: &[Option<(Code, Option<Text>)>],
     ) -> usize {
-        // Four bits go into the header, the others into the OPT record.
+        // The low four bits of the RCODE go into the header, and the rest into the OPT record.
         let (low, high) = (conclusion.rcode as u8 & 0x0f, conclusion.rcode as u8 >> 4);
         let [answers, authority, mut additional] = self.counts;
         if let Some(edns) = edns {
+            // Release the space that was reserved for the OPT record.
             self.end = self.buffer.len().min(self.end + edns.octets());
             if self.opt(edns, high, errors).is_ok() {
                 additional += 1;
@@ -221,7 +225,7 @@ impl Message<'_> {
         if let Some(header) = self.buffer.first_chunk_mut::<HEADER_OCTETS>() {
             let [id0, id1, flags, more, ..] = *header;
             let flag = |on: bool, bit: u8| if on { bit } else { 0 };
-            // QR; OPCODE and RD are the query's. AD and Z are never set, CD is the query's.
+            // Set QR, and echo OPCODE, RD and CD from the query. AD and Z are never set.
             let flags = 0x80
                 | (flags & 0x79)
                 | flag(conclusion.authoritative, 0x04)
@@ -234,7 +238,8 @@ impl Message<'_> {
         self.at
     }
 
-    /// The OPT record: each extended error where it fits, its text where that fits too.
+    /// Writes the OPT record. Each extended error is added if it fits, with its text if that fits
+    /// too.
     fn opt(
         &mut self,
         edns: &Edns,
@@ -273,7 +278,7 @@ impl Message<'_> {
         written
     }
 
-    /// Writes the length of RDATA that starts at `start` and ends here.
+    /// Fills in the length of the RDATA that runs from `start` to the current offset.
     #[inline]
     fn patch_length(&mut self, start: usize) -> Result<(), Unwritten> {
         let length = u16::try_from(self.at - start).map_err(|_| Unwritten::Unencodable)?;
@@ -285,7 +290,7 @@ impl Message<'_> {
     }
 }
 
-/// Type, class IN, TTL and length of RDATA (RFC 1035 §4.1.3).
+/// Encodes the type, class IN, TTL and RDATA length (RFC 1035 §4.1.3).
 fn head(rtype: u16, ttl: u32, length: u16) -> [u8; 10] {
     let ([t0, t1], [c0, c1]) = (rtype.to_be_bytes(), CLASS_IN.to_be_bytes());
     let ([ttl0, ttl1, ttl2, ttl3], [l0, l1]) = (ttl.to_be_bytes(), length.to_be_bytes());

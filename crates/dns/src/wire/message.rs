@@ -1,15 +1,15 @@
-//! An answer's buffer and its size limit. `compress` writes names into it, `encode` records.
+//! An answer's buffer and size limit. `compress` writes names into it, and `encode` writes records.
 
 use super::edns::Edns;
 use super::question::HEADER_OCTETS;
 use crate::config::settings::{Settings, Zone};
 
-/// Why a record was not written; nothing of it is in the message.
+/// Why a record was not written. No part of it remains in the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unwritten {
-    /// It does not fit into what the client accepts.
+    /// It exceeds the size that the client accepts.
     Full,
-    /// A name in it would be longer than 255 octets: no message can carry it.
+    /// It contains a name longer than 255 bytes, which no message can carry.
     Unencodable,
 }
 
@@ -24,7 +24,7 @@ pub(crate) enum Section {
     Additional,
 }
 
-/// Ends of generated names that are in the message already, by position.
+/// Offsets of the suffixes of generated names that are already in the message.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct SuffixTable {
     pub(crate) zone: Option<u16>,
@@ -33,7 +33,7 @@ pub(crate) struct SuffixTable {
     pub(crate) service: Option<u16>,
 }
 
-/// A state to come back to.
+/// A saved position to rewind to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Mark {
     at: usize,
@@ -46,11 +46,11 @@ pub(crate) struct Mark {
 pub(crate) struct Message<'b> {
     pub(crate) buffer: &'b mut [u8],
     pub(crate) settings: &'b Settings,
-    /// Zone of generated names.
+    /// The zone that generated names are under.
     pub(crate) zone: &'b Zone,
-    /// Where the next octet goes.
+    /// Offset of the next byte to write.
     pub(crate) at: usize,
-    /// Records end here, so that the OPT record always fits.
+    /// Records must end by this offset, so that the OPT record always fits.
     pub(crate) end: usize,
     pub(crate) known: SuffixTable,
     pub(crate) counts: [u16; 3],
@@ -58,8 +58,8 @@ pub(crate) struct Message<'b> {
 }
 
 impl<'b> Message<'b> {
-    /// An answer to the query whose question ends at `question_end`, of at most `octets_max` octets
-    /// with its OPT record. Generated names are made below `zone`.
+    /// Starts an answer to the query whose question ends at `question_end`. It may take up to
+    /// `max_bytes`, including the OPT record. Generated names are placed under `zone`.
     pub(crate) fn new(
         buffer: &'b mut [u8],
         settings: &'b Settings,
@@ -81,20 +81,20 @@ impl<'b> Message<'b> {
         }
     }
 
-    /// Number of records in the answer section.
+    /// Returns the number of records in the answer section.
     #[inline]
     pub(crate) fn answers(&self) -> usize {
         let [answers, ..] = self.counts;
         answers.into()
     }
 
-    /// Octets that records may still take.
+    /// Returns the number of bytes still available for records.
     #[inline]
     pub(crate) fn room(&self) -> usize {
         self.end.saturating_sub(self.at)
     }
 
-    /// The state now.
+    /// Saves the current position.
     #[inline]
     pub(crate) fn mark(&self) -> Mark {
         Mark {
@@ -104,7 +104,7 @@ impl<'b> Message<'b> {
         }
     }
 
-    /// Takes back everything after `mark`.
+    /// Discards everything written since `mark`.
     pub(crate) fn rewind(&mut self, mark: Mark) {
         self.at = mark.at;
         self.known = mark.known;

@@ -1,24 +1,24 @@
-//! Domain names in wire format: labels, each after its length, ended by the root (RFC 1035 §3.1).
+//! Domain names in wire format: length-prefixed labels, terminated by the root (RFC 1035 §3.1).
 //!
-//! Owns the limits of names and the folded copy of a name that lookups use. Reading names out of
-//! messages is `question`'s, writing them `encode`'s.
+//! This module defines the limits on names, and the lowercased copy of a name that lookups use.
+//! `question` reads names from messages, and `encode` writes them.
 
 use std::ops::Range;
 
-/// Longest name with its root, in octets (RFC 1035 §2.3.4).
+/// Maximum length of a name, including the root (RFC 1035 §2.3.4).
 pub(crate) const NAME_OCTETS_MAX: usize = 255;
-/// Longest label without its length octet (RFC 1035 §2.3.4).
+/// Maximum length of a label, excluding its length byte (RFC 1035 §2.3.4).
 pub(crate) const LABEL_OCTETS_MAX: usize = 63;
-/// Most labels of a name, the root not counted: each takes at least two octets of 254.
+/// Maximum number of labels, excluding the root. Each takes at least two of 254 bytes.
 const LABELS_MAX: usize = 127;
 
-/// Why a text is no domain name. Nothing was changed; the same text fails again.
+/// Why a string is not a valid domain name. Nothing was changed, and a retry fails the same way.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DomainError {
     /// A label is empty or too long.
     #[error("{name:?} has a label of {octets} octets, 1 to 63 are allowed")]
     Label {
-        /// The text that was refused.
+        /// The rejected name.
         name: String,
         /// Length of the label, in octets.
         octets: usize,
@@ -26,17 +26,17 @@ pub enum DomainError {
     /// The whole name is too long.
     #[error("{name:?} takes {octets} octets, at most {max} are allowed")]
     Length {
-        /// The text that was refused.
+        /// The rejected name.
         name: String,
         /// Length in wire format, in octets.
         octets: usize,
-        /// Longest allowed, in octets.
+        /// Maximum length, in bytes.
         max: usize,
     },
 }
 
-/// The wire format of a dotted text in ASCII lower case; the final dot may be left out and `.` is
-/// the root. `octets_max` bounds the result.
+/// Converts a dotted name to lowercased wire format of at most `max_bytes`. The trailing dot is
+/// optional, and `.` is the root.
 pub(crate) fn wire_from_text(text: &str, octets_max: usize) -> Result<Box<[u8]>, DomainError> {
     let mut wire = Vec::with_capacity(text.len() + 2);
     let labels = text.strip_suffix('.').unwrap_or(text);
@@ -63,12 +63,12 @@ pub(crate) fn wire_from_text(text: &str, octets_max: usize) -> Result<Box<[u8]>,
     Ok(wire.into())
 }
 
-/// Number of labels of a name in wire format, the root not counted.
+/// Counts the labels of a name in wire format, excluding the root.
 pub(crate) fn count_labels(wire: &[u8]) -> usize {
     labels(wire).count()
 }
 
-/// The labels of a name in wire format, without their length octets.
+/// Iterates over the labels of a name in wire format, without their length bytes.
 pub(crate) fn labels(wire: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = wire;
     std::iter::from_fn(move || {
@@ -79,11 +79,11 @@ pub(crate) fn labels(wire: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// A name in ASCII lower case (RFC 4343 §3: names compare without regard to case), with the
-/// positions of its labels.
+/// A name in ASCII lower case, with the offsets of its labels. Names compare case-insensitively
+/// (RFC 4343 §3).
 ///
-/// **Invariant**: `octets[..length]` is a whole name in wire format, and `starts[..labels]` are the
-/// positions of its length octets in ascending order.
+/// **Invariant**: `bytes[..length]` is a complete name in wire format, and `starts[..labels]` are
+/// the offsets of its length bytes in ascending order.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub(crate) struct Name {
     #[default([0; 256])]
@@ -98,8 +98,9 @@ pub(crate) struct Name {
 }
 
 impl Name {
-    /// Takes over the name at the start of `wire`, folding it. `None` if there is no whole,
-    /// uncompressed name of at most 255 octets; the value is the root then.
+    /// Copies and lowercases the name at the start of `wire`, and returns its length. Returns
+    /// `None`, leaving the root, unless there is a complete, uncompressed name of at most 255
+    /// bytes.
     pub(crate) fn read(&mut self, wire: &[u8]) -> Option<usize> {
         self.length = 1;
         self.labels = 0;
@@ -111,8 +112,8 @@ impl Name {
             if length == 0 {
                 break;
             }
-            // The two high bits tell a pointer (11) and the types of RFC 2671 and RFC 2673, which
-            // RFC 6891 §5 withdrew, from a label.
+            // The two high bits mark a pointer (11), or the label types of RFC 2671 and RFC 2673
+            // that RFC 6891 §5 withdrew. Neither is accepted here.
             if length > LABEL_OCTETS_MAX || labels == LABELS_MAX {
                 return None;
             }
@@ -125,7 +126,7 @@ impl Name {
             return None;
         }
         let kept = self.octets.get_mut(..length)?;
-        // A length octet is at most 63 and so never an upper-case letter.
+        // A length byte is at most 63, so lowercasing never changes it.
         let mut changed = 0;
         for (kept, octet) in kept.iter_mut().zip(wire.get(..length)?) {
             *kept = octet.to_ascii_lowercase();
@@ -137,7 +138,8 @@ impl Name {
         Some(length)
     }
 
-    /// The name with `_` for each `-` in some of its labels; `None` if they have no `-`.
+    /// Returns the name with each `-` in `labels` replaced by `_`, or `None` if they contain no
+    /// `-`.
     pub(crate) fn with_underscores(&self, labels: Range<usize>) -> Option<Self> {
         if !self.wire(labels.start, labels.end).contains(&b'-') {
             return None;
@@ -145,7 +147,7 @@ impl Name {
         let mut other = self.clone();
         let mut changed = false;
         for label in labels {
-            // Not the length octet, which may be as great as a hyphen.
+            // Skip the length byte, whose value may equal that of a hyphen.
             let letters = self.start(label) + 1..self.start(label + 1);
             for octet in other.octets.get_mut(letters)? {
                 if *octet == b'-' {
@@ -157,22 +159,22 @@ impl Name {
         changed.then_some(other)
     }
 
-    /// Octets of the name, its root included.
+    /// Returns the length in bytes, including the root.
     pub(crate) fn length(&self) -> usize {
         self.length
     }
 
-    /// Number of labels, the root not counted.
+    /// Returns the number of labels, excluding the root.
     pub(crate) fn labels(&self) -> usize {
         self.labels
     }
 
-    /// Whether it had no upper-case letter before it was folded.
+    /// Returns whether the original name had no upper-case letters.
     pub(crate) fn is_lower(&self) -> bool {
         self.is_lower
     }
 
-    /// Position of a label's length octet; that of the root for `label == labels()`.
+    /// Returns the offset of a label's length byte, or of the root if `label` is past the end.
     #[inline]
     pub(crate) fn start(&self, label: usize) -> usize {
         if label < self.labels {
@@ -184,7 +186,7 @@ impl Name {
         }
     }
 
-    /// The name from a label on, in wire format.
+    /// Returns the suffix that starts at `label`, in wire format.
     #[inline]
     pub(crate) fn suffix(&self, label: usize) -> &[u8] {
         self.octets
@@ -192,7 +194,7 @@ impl Name {
             .unwrap_or_default()
     }
 
-    /// One label without its length octet; empty past the end.
+    /// Returns a label without its length byte, or an empty slice past the end.
     #[inline]
     pub(crate) fn label(&self, label: usize) -> &[u8] {
         self.octets
@@ -200,7 +202,7 @@ impl Name {
             .unwrap_or_default()
     }
 
-    /// The labels from `first` to before `end` in wire format, without a root.
+    /// Returns the labels `first..end` in wire format, without the root.
     #[inline]
     pub(crate) fn wire(&self, first: usize, end: usize) -> &[u8] {
         self.octets
@@ -209,8 +211,7 @@ impl Name {
     }
 }
 
-/// Labels joined with dots, as the catalog keys its names. Owns the octets where there are several
-/// labels, so that none is allocated.
+/// A buffer for joining labels with dots, the form of the catalog's keys, without allocating.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub(crate) struct DottedName {
     #[default([0; 256])]
@@ -219,13 +220,14 @@ pub(crate) struct DottedName {
 }
 
 impl DottedName {
-    /// Joins the labels of `wire`. `None` if there is none, or one holds a dot itself: such a name
-    /// (`a\.b`) is another than that of two labels and never in the catalog.
+    /// Joins the labels of `wire`. Returns `None` if there are none, or if a label contains a dot:
+    /// `a\.b` is not the two-label name `a.b`, and is never in the catalog.
     pub(crate) fn join<'a>(&'a mut self, wire: &'a [u8]) -> Option<&'a [u8]> {
         let (first, rest) = wire.split_first()?;
         if rest.contains(&b'.') {
             return None;
         }
+        // A single label needs no copy.
         if usize::from(*first) == rest.len() {
             return Some(rest);
         }

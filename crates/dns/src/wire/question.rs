@@ -1,36 +1,36 @@
-//! Decodes queries: what may be asked is decided here, before any name is looked up.
+//! Decodes and validates queries, before any name is looked up.
 //!
-//! Reads only; the one thing it writes are the octets of a question that was cut off, so that the
-//! answer can repeat a whole one.
+//! The buffer is modified only to complete a truncated question, so that the answer can echo a
+//! whole one.
 //!
-//! **Invariant**: no octets, however wrong, make it panic, and its work is bounded by their number.
+//! **Invariant**: no input causes a panic, and the work is bounded by the input's length.
 
 use super::edns::Edns;
 use super::name::{LABEL_OCTETS_MAX, NAME_OCTETS_MAX, Name};
 
-/// Octets of a message header (RFC 1035 §4.1.1).
+/// Size of a message header (RFC 1035 §4.1.1).
 pub(crate) const HEADER_OCTETS: usize = 12;
 /// The type of the pseudo-record that carries EDNS (RFC 6891 §6.1.1).
 pub(crate) const TYPE_OPT: u16 = 41;
-/// Octets of a question after its name.
+/// Size of the type and class that follow a question's name.
 pub(crate) const QUESTION_TAIL_OCTETS: usize = 4;
 
-/// A question in class IN or ANY, or another one.
+/// The Internet class.
 pub(crate) const CLASS_IN: u16 = 1;
 /// Any class (RFC 1035 §3.2.5).
 pub(crate) const CLASS_ANY: u16 = 255;
 
-/// The class of a received packet.
+/// The classification of a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Packet {
-    /// A response, or too short for a header: never answered, so that no two servers can be made
-    /// to talk to each other for ever.
+    /// A response, or too short for a header. It is never answered, so that two servers cannot be
+    /// tricked into an endless loop.
     Ignored,
-    /// Against the format. The OPT record, where one could be read, gets its answer all the same.
+    /// A malformed query. If its OPT record could be read, the response still carries one.
     Malformed,
-    /// Another operation than QUERY.
+    /// An opcode other than QUERY.
     OtherOperation,
-    /// A header that announces a question that is not there.
+    /// A header that announces a question, with nothing after it.
     Empty,
     /// A query with one question.
     Query(Query),
@@ -39,20 +39,20 @@ pub(crate) enum Packet {
 /// A well-formed query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Query {
-    /// Type asked for.
+    /// The query type.
     pub(crate) qtype: u16,
-    /// Class asked for.
+    /// The query class.
     pub(crate) class: u16,
     /// Where the question ends in the buffer.
     pub(crate) end: usize,
 }
 
-/// The larger parts of a query, kept in place so that they are not moved about.
+/// The larger parts of a decoded query, reused in place to avoid copies.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuestionBuffers {
-    /// The name asked, if the packet is a query.
+    /// The query name, if the packet is a query.
     pub(crate) name: Name,
-    /// The OPT record, if one was read; also of a malformed query.
+    /// The OPT record, if one was read, even from a malformed query.
     pub(crate) edns: Option<Edns>,
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn decode(buffer: &mut [u8], length: usize, asked: &mut QuestionBuffe
     }
 }
 
-/// The header's parts that decide what happens.
+/// The header fields that decoding depends on.
 struct Header {
     is_response: bool,
     opcode: u8,
@@ -118,8 +118,8 @@ impl Header {
     }
 }
 
-/// Reads the question and, where the packet ends inside it, completes it with type 0 and class IN,
-/// as the reference reads it. A compressed name is none: nothing stands before it to point to.
+/// Reads the question. A missing type or class is filled in as type 0 and class IN, as Consul does.
+/// A compressed name is rejected, since nothing precedes it to point to.
 fn question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Query> {
     let octets = name.read(buffer.get(HEADER_OCTETS..length)?)?;
     let tail = HEADER_OCTETS + octets;
@@ -143,7 +143,7 @@ fn question(buffer: &mut [u8], length: usize, name: &mut Name) -> Option<Query> 
     })
 }
 
-/// Reads the OPT record of a packet that is refused by its header, as far as the rest can be read.
+/// Makes a best effort to read the OPT record of a packet whose header was rejected.
 fn read_any_edns(buffer: &[u8], length: usize, header: &Header, edns: &mut Option<Edns>) {
     let [questions, ..] = header.counts;
     let mut records = Records::new(buffer, length, HEADER_OCTETS, edns);
@@ -152,12 +152,12 @@ fn read_any_edns(buffer: &[u8], length: usize, header: &Header, edns: &mut Optio
         name.is_some() && records.take(QUESTION_TAIL_OCTETS).is_some()
     });
     if skipped {
-        // What was read before a fault still counts.
+        // An OPT record read before an error is still used.
         let _ = records.walk(header);
     }
 }
 
-/// Walks the records after the question, for the OPT record's sake.
+/// Walks the records after the question to find the OPT record.
 struct Records<'a, 'e> {
     packet: &'a [u8],
     at: usize,
@@ -165,7 +165,7 @@ struct Records<'a, 'e> {
 }
 
 struct Record<'a> {
-    /// Octets of the owner as written: 1 for the root.
+    /// Length of the owner name as written, which is 1 for the root.
     owner_octets: usize,
     rtype: u16,
     class: u16,
@@ -182,7 +182,7 @@ impl<'a, 'e> Records<'a, 'e> {
         }
     }
 
-    /// `None` at the first fault. Octets after the last record are ignored.
+    /// Reads all records, and returns `None` at the first error. Trailing bytes are ignored.
     #[inline]
     fn walk(&mut self, header: &Header) -> Option<()> {
         let [_, answers, authority, additional] = header.counts;
@@ -233,12 +233,13 @@ impl<'a, 'e> Records<'a, 'e> {
         Some(taken)
     }
 
-    /// Passes over a name, which must be whole: pointers lead to a place before the labels they
-    /// end (RFC 1035 §4.1.4: "a prior occurance of the same name"), so that none leads in a circle.
+    /// Skips a name, which must be complete. A pointer must lead to an offset before the labels
+    /// that it terminates (RFC 1035 §4.1.4: "a prior occurance of the same name"), which rules out
+    /// loops.
     fn skip_name(&mut self) -> Option<()> {
         if self.packet.get(self.at) == Some(&0) {
             self.at += 1;
-            return Some(()); // The root, which OPT records have.
+            return Some(()); // Fast path for the root, the owner of OPT records.
         }
         let mut end = None;
         let (mut at, mut run, mut octets) = (self.at, self.at, 0_usize);

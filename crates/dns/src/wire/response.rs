@@ -1,6 +1,7 @@
-//! Builds and encodes responses on the slow path, where records are hickory's and may be allocated.
+//! Builds and encodes responses on the slow path, which uses hickory's records and may allocate.
 //!
-//! Static zones, recursors and the alias follower share it, so their flags and size limits agree.
+//! Static zones, recursors and the alias resolver share this code, so that their flags and size
+//! limits agree.
 
 use std::mem;
 use std::net::IpAddr;
@@ -20,7 +21,7 @@ const EXTENDED_ERROR: u16 = 15;
 /// The TC flag in the third byte of a message.
 const TRUNCATED: u8 = 0x02;
 
-/// Makes the response to `query` of the records, RCODE and extended errors in `found`.
+/// Builds the response to `query` from the records, RCODE and extended errors in `found`.
 pub(crate) fn to_query(
     query: &Message,
     mut found: Message,
@@ -51,7 +52,7 @@ pub(crate) fn to_query(
     found
 }
 
-/// Makes a SERVFAIL with one extended error.
+/// Builds a SERVFAIL with one extended error.
 pub(crate) fn failure(code: Code) -> Message {
     let mut message = Message::error_msg(0, OpCode::Query, ResponseCode::ServFail);
     let error = EdnsOption::Unknown(EXTENDED_ERROR, (code as u16).to_be_bytes().into());
@@ -59,25 +60,25 @@ pub(crate) fn failure(code: Code) -> Message {
     message
 }
 
-/// Lists the extended errors of `message` as EDNS options.
+/// Returns the extended errors of `message` as EDNS options.
 pub(crate) fn extended_errors(message: &Message) -> Vec<(EdnsCode, EdnsOption)> {
     let options = message.edns.iter().flat_map(|it| &it.options().options);
     let errors = options.filter(|(code, _)| u16::from(*code) == EXTENDED_ERROR);
     errors.cloned().collect()
 }
 
-/// Whether the DO flag is set (RFC 3225).
+/// Returns whether the DO flag is set (RFC 3225).
 pub(crate) fn is_dnssec_ok(message: &Message) -> bool {
     message.edns.as_ref().is_some_and(|it| it.flags().dnssec_ok)
 }
 
-/// Whether the RCODE says something about the name: NOERROR or NXDOMAIN.
+/// Returns whether the RCODE is a statement about the name: NOERROR or NXDOMAIN.
 pub(crate) fn is_conclusive(message: &Message) -> bool {
     let code = message.response_code;
     matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
 }
 
-/// Whether `message` only names other servers (RFC 2308 §2.2).
+/// Returns whether `message` is a referral to other servers (RFC 2308 §2.2).
 pub(crate) fn is_referral(message: &Message) -> bool {
     let authorities = &message.authorities;
     has_type(authorities, RecordType::NS)
@@ -85,12 +86,13 @@ pub(crate) fn is_referral(message: &Message) -> bool {
         && message.answers.iter().all(|it| alias_target(it).is_some())
 }
 
-/// Whether one of `records` is of this type.
+/// Returns whether any of `records` has this type.
 pub(crate) fn has_type(records: &[Record], record_type: RecordType) -> bool {
     records.iter().any(|it| it.record_type() == record_type)
 }
 
-/// Whether a query of this type goes on at the target of a CNAME (RFC 1034 §4.3.2, step 3a).
+/// Returns whether a query of this type continues at the target of a CNAME (RFC 1034 §4.3.2, step
+/// 3a).
 pub(crate) fn follows_aliases(query_type: RecordType) -> bool {
     !matches!(query_type, RecordType::CNAME | RecordType::ANY)
 }
@@ -103,7 +105,7 @@ pub(crate) fn alias_target(record: &Record) -> Option<&rr::Name> {
     }
 }
 
-/// Finds the part of herald that `name` belongs to.
+/// Finds the zone, if any, that `name` belongs to.
 pub(crate) fn home<'s>(name: &rr::Name, settings: &'s Settings) -> Home<'s> {
     let mut folded = Name::default();
     let read = name.to_bytes().ok().and_then(|wire| folded.read(&wire));
@@ -122,7 +124,7 @@ pub(crate) fn shuffle_addresses(records: &mut [Record]) {
 
 /// Encodes as much of `message` as fits into `max_bytes`, always with its OPT record.
 ///
-/// Without `may_truncate`, TC stays clear as long as some of the requested records are left.
+/// Without `may_truncate`, TC stays clear as long as some of the requested records remain.
 pub(crate) fn encode(
     mut message: Message,
     max_bytes: u16,
@@ -144,12 +146,14 @@ pub(crate) fn encode(
     if bytes.is_none() {
         message.authorities.clear();
         let all = mem::take(&mut message.answers);
+        // Binary search for the number of answer records that fit.
         let counts: Vec<_> = (1..=all.len()).collect();
         let fitting = counts.partition_point(|count| {
             message.answers = all.iter().take(*count).cloned().collect();
             emit(&message).is_some()
         });
         message.answers = all.into_iter().take(fitting).collect();
+        // Aliases alone would look like a negative answer, so they always get TC.
         is_truncated |= may_truncate || message.answers.iter().all(|it| alias_target(it).is_some());
         bytes = emit(&message);
     }
@@ -160,7 +164,7 @@ pub(crate) fn encode(
     Some(bytes)
 }
 
-/// Encodes all of `message`, whose TC flag is clear; `None` if it does not fit.
+/// Encodes all of `message`, whose TC flag must be clear. Returns `None` if it does not fit.
 fn emit(message: &Message, max_bytes: u16, settings: &Settings) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let mut encoder = BinEncoder::new(&mut bytes);
@@ -168,7 +172,7 @@ fn emit(message: &Message, max_bytes: u16, settings: &Settings) -> Option<Vec<u8
         encoder.set_name_encoding(NameEncoding::Uncompressed);
     }
     message.emit(&mut encoder).ok()?;
-    // At 64 KiB hickory cuts the message itself and sets TC. It leaves part of a record behind and
-    // may drop the OPT record, so that result is of no use.
+    // At 64 KiB hickory truncates the message itself and sets TC. It leaves part of a record behind
+    // and may drop the OPT record, so that result is unusable.
     (bytes.len() <= max_bytes.into() && bytes.get(2)? & TRUNCATED == 0).then_some(bytes)
 }

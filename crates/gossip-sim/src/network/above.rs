@@ -1,4 +1,4 @@
-//! The layer above the membership protocol, as little of it as a pool needs.
+//! A minimal SWIM delegate that stands in for serf.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,10 +7,10 @@ use herald_gossip::actions::{Actions, Time};
 use herald_gossip::admission::Refusal;
 use herald_gossip::swim::{Delegate, Event, Name, Node, Room, State, Verdict};
 
-/// Octets of a coordinate in an answer to a ping.
+/// A dummy ack payload with the size of a real coordinate.
 const COORDINATE: [u8; 130] = [1; 130];
 
-/// Notes who has failed, to be reached again, and who was lost since it was last looked at.
+/// Records the failed members to reconnect to, and the deaths and probe results not yet collected.
 #[derive(Debug, Default)]
 pub(super) struct Above {
     pub(super) failed: BTreeMap<Name, SocketAddr>,

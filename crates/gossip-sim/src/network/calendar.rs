@@ -1,11 +1,11 @@
-//! What is to happen, and when.
+//! The simulator's queue of scheduled events.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
 use herald_gossip::actions::Time;
 
-/// What is to happen, in the order of time; of what happens at one time, what was added first.
+/// Events ordered by time, and by insertion order within the same time.
 pub(super) struct Calendar<T> {
     entries: BinaryHeap<Reverse<Entry<T>>>,
     added: u64,
@@ -27,14 +27,14 @@ impl<T> Default for Calendar<T> {
 }
 
 impl<T> Calendar<T> {
-    /// Has something happen at a time.
+    /// Schedules an event for the time `at`.
     pub(super) fn add(&mut self, at: Time, what: T) {
         self.added += 1;
         let order = self.added;
         self.entries.push(Reverse(Entry { at, order, what }));
     }
 
-    /// What happens next, if it is not later than `until`.
+    /// Removes and returns the next event, unless it is later than `until`.
     pub(super) fn take_due(&mut self, until: Time) -> Option<(Time, T)> {
         let next = self.entries.peek()?;
         if next.0.at > until {

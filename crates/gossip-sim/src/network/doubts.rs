@@ -1,5 +1,5 @@
-//! The servers of a simulated pool: they are its witnesses, and the first one awaits doubted members
-//! as a leader does. The Raft log between them is not simulated.
+//! The servers of a simulated pool. They are its fast probers, and the first one watches
+//! unreachable members as a leader does. The Raft log between them is not simulated.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,20 +11,20 @@ use super::{Happening, Network, name_of};
 
 /// Members 0 to 2 are the servers.
 pub(crate) const SERVERS: usize = 3;
-/// Longest time until the leader sees a new doubt.
+/// Maximum delay until the leader sees a new unreachable mark.
 const REVIEW: Duration = Duration::from_millis(100);
 
-/// The doubts of a pool.
+/// The unreachable marks of a pool.
 #[derive(Debug, Default)]
 pub(crate) struct Doubts {
-    /// Doubts that last, and when they began.
+    /// The current marks and when each was set.
     pub(crate) open: BTreeMap<Name, Time>,
-    /// How long each of the others lasted.
+    /// How long each cleared mark lasted.
     pub(crate) ended: Vec<Duration>,
 }
 
 impl Network {
-    /// Makes the servers witnesses.
+    /// Makes the servers fast probers.
     pub(crate) fn appoint_witnesses(&mut self) {
         let witnesses = WitnessInput::Witnesses((0..SERVERS).map(name_of).collect());
         for index in 0..self.len() {
@@ -32,7 +32,7 @@ impl Network {
         }
     }
 
-    /// Begins or ends a doubt.
+    /// Sets or clears an unreachable mark.
     pub(crate) fn take_verdict(&mut self, verdict: Verdict) {
         if !verdict.reachable {
             self.doubts.open.entry(verdict.node).or_insert(self.now);

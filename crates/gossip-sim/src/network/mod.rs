@@ -1,6 +1,9 @@
-//! A pool in one thread, with a clock and a network of its own: every packet and stream goes
-//! through the real encoding, and through loss, delay, repetition, reordering and cuts. All follows
-//! from one seed.
+//! Simulates a pool in one thread, with a virtual clock and network. Every packet and push/pull
+//! passes through the real message encoding and is subject to loss, delay and partitions; packets
+//! can also be duplicated and reordered. Everything derives from one seed.
+//!
+//! Long, because the event loop, the fault controls and the delivery of packets and streams all
+//! work on the same members, event queue and random generator.
 
 mod above;
 mod calendar;
@@ -24,34 +27,34 @@ use herald_gossip::swim::{Config, Input, Name, Node, State, Swim};
 use herald_gossip::wire::{Message, StreamMessage, Versions};
 use payload::parts;
 
-/// Octets of a member's meta: the tags of an agent take about as many.
+/// Size of a member's meta in bytes, about that of an agent's tags.
 pub(crate) const META_OCTETS: usize = 180;
 
-/// Time between two attempts to reach a failed member, as the layer above makes them.
+/// Interval between attempts to reconnect to a failed member, as in serf.
 const RECONNECT_EVERY: Duration = Duration::from_secs(30);
 
-/// Packets that wait in the socket of a paused member.
+/// Number of packets that the socket of a paused member buffers.
 const SOCKET_PACKETS_MAX: usize = 200;
 
-/// What the network does to packets.
+/// The faults that the network applies to traffic.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Conditions {
-    /// Share that is lost, of packets and of streams.
+    /// Fraction of packets and streams that are lost.
     pub(crate) loss: f64,
-    /// Share that comes twice.
+    /// Fraction of packets that are duplicated.
     pub(crate) repeated: f64,
-    /// Least and greatest time on the way; what overtakes, overtakes.
+    /// Minimum and maximum one-way delay. Packets may overtake each other.
     pub(crate) delay: (Duration, Duration),
 }
 
-/// A network at its best.
+/// A fast network without loss.
 pub(crate) const CALM: Conditions = Conditions {
     loss: 0.0,
     repeated: 0.0,
     delay: (Duration::from_micros(100), Duration::from_millis(1)),
 };
 
-/// What a pool has cost since it was last asked.
+/// Traffic counters since the last reset.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Traffic {
     pub(crate) packets: u64,
@@ -65,12 +68,12 @@ struct Member {
     swim: Swim,
     above: Above,
     running: bool,
-    /// Through whom it joins, until that has worked.
+    /// The member to join through, until the join has succeeded.
     joining: Option<usize>,
-    /// While it is paused: until when, and what waits in its socket.
+    /// When the member's pause ends. Meanwhile `socket` buffers its packets.
     paused: Option<Time>,
     socket: Vec<(usize, Vec<u8>)>,
-    /// When its next tick stands in the calendar.
+    /// When the member's next tick is scheduled.
     wake: Option<Time>,
 }
 
@@ -79,15 +82,15 @@ enum Happening {
     Tick(usize),
     Resume(usize),
     Reconnect(usize),
-    /// Tries to join until it works.
+    /// A join attempt, repeated until it succeeds.
     Join(usize, usize),
     Packet(usize, usize, Vec<u8>),
-    /// First half of an exchange, then the second.
+    /// The request of a push/pull, and below its response.
     Offer(usize, usize, bool, Vec<u8>),
     Answer(usize, usize, Vec<u8>),
     StreamPing(usize, usize, u32),
     StreamAck(usize, u32),
-    /// The leader looks at the doubts.
+    /// The leader updates its set of watched members.
     Review,
 }
 
@@ -97,11 +100,12 @@ pub(crate) struct Network {
     pub(crate) conditions: Conditions,
     pub(crate) random: SmallRng,
     pub(crate) traffic: Traffic,
-    /// Members taken for dead while they ran and had not been cut off.
+    /// Number of times a running, unpartitioned member was declared dead.
     pub(crate) false_deaths: u64,
-    /// Those of them at the first member. As the leader it takes them out of the answers.
+    /// The false deaths declared by the first member, which as leader removes them from DNS
+    /// answers.
     pub(crate) false_deaths_at_leader: usize,
-    /// When a member was last taken for dead by another.
+    /// When each member was last declared dead by a peer.
     pub(crate) last_declared_dead: BTreeMap<usize, Time>,
     pub(crate) doubts: Doubts,
     config: Config,
@@ -112,7 +116,7 @@ pub(crate) struct Network {
     actions: Actions,
 }
 
-/// Where member `index` is.
+/// Returns the address of member `index`.
 fn address_of(index: usize) -> SocketAddr {
     let [.., high, low] = index.to_be_bytes();
     SocketAddr::from(([10, 1, high, low], 8301))
@@ -131,7 +135,7 @@ pub(crate) fn name_of(index: usize) -> Name {
 }
 
 impl Network {
-    /// `count` members who do not know each other yet, each with a meta of `meta_octets`.
+    /// Creates `count` members that do not know each other yet, each with meta of the given size.
     pub(crate) fn new(seed: u64, config: Config, count: usize, meta_octets: usize) -> Self {
         let mut network = Self {
             now: Time::ZERO,
@@ -159,8 +163,8 @@ impl Network {
         network
     }
 
-    /// Makes a pool whose members all know each other. They share names and metas, which lets 10,000
-    /// of them fit into memory.
+    /// Creates a pool whose members all know each other. They share names and meta, so that 10,000
+    /// fit in memory.
     pub(crate) fn settled(seed: u64, config: Config, count: usize, meta_octets: usize) -> Self {
         let mut network = Self::new(seed, config, count, meta_octets);
         let nodes: Vec<_> = network
@@ -174,54 +178,55 @@ impl Network {
         network
     }
 
-    /// How many members there are, running or not.
+    /// Returns the number of members, running or not.
     pub(crate) fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Has a member join through another, as often as it takes, from `after` on.
+    /// Makes a member join through another, starting after the delay `after` and retrying until it
+    /// succeeds.
     pub(crate) fn join(&mut self, who: usize, through: usize, after: Duration) {
         self.members[who].joining = Some(through);
         self.calendar
             .add(self.now + after, Happening::Join(who, through));
     }
 
-    /// Ends a member without a word.
+    /// Stops a member without a leave.
     pub(crate) fn kill(&mut self, index: usize) {
         self.members[index].running = false;
         self.members[index].socket.clear();
     }
 
-    /// Starts a member that was killed anew: it knows nobody and joins through another.
+    /// Restarts a killed member with empty state and joins it through another.
     pub(crate) fn restart(&mut self, index: usize, through: usize) {
         self.members[index] = self.create(index);
         self.schedule_tick(index);
         self.join(index, through, Duration::ZERO);
     }
 
-    /// Stops a member for a while; it does not notice.
+    /// Freezes a member for `time` without its knowledge.
     pub(crate) fn pause(&mut self, index: usize, time: Duration) {
         let until = self.now + time;
         self.members[index].paused = Some(until);
         self.calendar.add(until, Happening::Resume(index));
     }
 
-    /// Nothing comes from one member to another any more.
+    /// Drops all traffic from one member to another.
     pub(crate) fn cut(&mut self, from: usize, to: usize) {
         self.cuts.insert((from, to));
     }
 
-    /// Ends all cuts.
+    /// Removes all partitions.
     pub(crate) fn heal(&mut self) {
         self.cuts.clear();
     }
 
-    /// Whether a member runs.
+    /// Whether a member is running.
     pub(crate) fn is_running(&self, index: usize) -> bool {
         self.members[index].running
     }
 
-    /// A random member that runs.
+    /// Returns a random running member.
     pub(crate) fn any_running(&mut self) -> usize {
         let running: Vec<_> = (0..self.len())
             .filter(|&index| self.is_running(index))
@@ -229,7 +234,7 @@ impl Network {
         running[self.random.random_range(0..running.len())]
     }
 
-    /// Lets time pass.
+    /// Advances the simulation by `time`.
     pub(crate) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some((at, what)) = self.calendar.take_due(end) {
@@ -239,7 +244,8 @@ impl Network {
         self.now = end;
     }
 
-    /// Lets time pass, in steps, until `holds`; how long it took, or what was wrong in the end.
+    /// Advances in steps until the condition holds. Returns the time taken, or the last error once
+    /// `limit` has passed.
     pub(crate) fn run_until(
         &mut self,
         limit: Duration,
@@ -312,6 +318,7 @@ impl Network {
 
     fn tick(&mut self, index: usize) {
         let member = &mut self.members[index];
+        // Skip a tick that an earlier one has superseded.
         if member.wake != Some(self.now) || member.paused.is_some() {
             return;
         }
@@ -331,7 +338,7 @@ impl Network {
         member.paused = None;
         member.wake = None;
         let waiting = std::mem::take(&mut member.socket);
-        // The worst order: first what it thinks it has missed.
+        // Use the worst order: run the overdue timers before reading the buffered packets.
         if member.swim.deadline() <= self.now {
             self.handle(index, Input::Tick);
         }
@@ -341,7 +348,8 @@ impl Network {
         self.schedule_tick(index);
     }
 
-    /// Tries to reach a random failed member, with a probability of failed to alive ones.
+    /// Tries to reconnect to a random failed member, with a probability of failed over alive
+    /// members.
     fn reconnect(&mut self, index: usize) {
         self.calendar
             .add(self.now + RECONNECT_EVERY, Happening::Reconnect(index));
@@ -441,7 +449,7 @@ impl Network {
     fn send(&mut self, from: usize, to: usize, payload: &[u8]) {
         self.traffic.packets += 1;
         self.traffic.messages += parts(payload).len() as u64;
-        // Headers of IP and UDP count too.
+        // Include the IP and UDP headers.
         self.traffic.packet_octets += payload.len() as u64 + 28;
         let copies = 1 + u32::from(self.random.random_bool(self.conditions.repeated));
         for _ in 0..copies {
@@ -485,7 +493,7 @@ impl Network {
         self.handle(to, Input::Exchange { from, remote });
     }
 
-    /// Sends something over a stream; streams need both directions.
+    /// Sends an event over a stream, which needs both directions to work.
     fn stream(&mut self, from: usize, to: usize, octets: usize, what: Happening) {
         self.traffic.streams += 1;
         self.traffic.stream_octets += octets as u64;
@@ -505,7 +513,7 @@ impl Network {
         least + self.random_time(most.saturating_sub(least))
     }
 
-    /// A random time below `most`.
+    /// Returns a random duration below the given maximum.
     pub(crate) fn random_time(&mut self, most: Duration) -> Duration {
         most.mul_f64(self.random.random())
     }

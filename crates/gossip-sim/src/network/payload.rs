@@ -1,6 +1,6 @@
-//! Takes the payload of a packet apart.
+//! Splits a packet's payload into messages.
 
-/// The messages of a payload: itself, or the parts of a compound.
+/// Returns the parts of a compound, or the payload itself if it is a single message.
 pub(super) fn parts(payload: &[u8]) -> Vec<&[u8]> {
     if payload.first() != Some(&7) {
         return vec![payload];

@@ -1,11 +1,11 @@
-//! How the members of a pool see each other, and whether they are right.
+//! Checks each member's view of the pool against the true state.
 
 use herald_gossip::swim::State;
 
 use super::{Member, Network, index_of};
 
 impl Network {
-    /// Accusations that members had to refute.
+    /// Returns the number of accusations that members have refuted.
     pub(crate) fn refutations(&self) -> u64 {
         let own = |member: &Member| {
             let incarnation = member.swim.find(&member.swim.own().name).map(|(.., i)| i);
@@ -14,7 +14,7 @@ impl Network {
         self.members.iter().map(own).sum()
     }
 
-    /// Whether all who run take exactly each other for alive.
+    /// Checks that every running member sees exactly the running members as alive.
     pub(crate) fn agrees(&self) -> Result<(), String> {
         let running = self.members.iter().filter(|member| member.running).count();
         self.each_view(|_, state, running| (state == State::Alive) == running)?;
@@ -32,7 +32,7 @@ impl Network {
         Ok(())
     }
 
-    /// Whether nobody who runs takes somebody for live who does not.
+    /// Checks that no running member sees a stopped one as alive or suspect.
     pub(crate) fn knows_the_dead(&self) -> Result<(), String> {
         self.each_view(|_, state, running| {
             running || !matches!(state, State::Alive | State::Suspect)

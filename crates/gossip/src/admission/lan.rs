@@ -7,8 +7,7 @@ use crate::tags::{self, Agent, Build, Role, text};
 
 use super::{Admission, Candidate, Refusal};
 
-/// The first release that gives every node an id of its own; older ones may share that of their
-/// machine.
+/// The first Consul release with unique node IDs. Older agents may share their machine's ID.
 const IDS_UNIQUE_SINCE: Build = Build {
     major: 0,
     minor: 8,
@@ -17,12 +16,12 @@ const IDS_UNIQUE_SINCE: Build = Build {
 
 /// The rules of a LAN pool.
 ///
-/// All members are of one datacenter and of the default segment, and no two of those that are there
-/// have one node id. Where this agent is a server, no server of another kind may be there. Plain
-/// serf agents may.
+/// All members must be in the same datacenter and the default segment, and live members must have
+/// distinct node IDs. If this agent is a server, servers of another implementation are rejected.
+/// Plain serf agents are admitted.
 ///
-/// Members that are dead or have left do not count for ids and kinds: they may be what this agent
-/// replaces, or what was stopped so that it could come.
+/// Dead and left members are exempt from the ID and implementation checks: this agent may be
+/// replacing them, or they may have been stopped to let it join.
 #[derive(Clone, Debug)]
 pub struct Lan {
     name: String,
@@ -33,7 +32,7 @@ pub struct Lan {
 }
 
 impl Lan {
-    /// Makes the rules for the agent `own`, which is reached at `ip`.
+    /// Creates the rules for the local agent `own`, whose address is `ip`.
     pub fn new(own: &Agent, ip: IpAddr) -> Self {
         Self {
             name: own.node.to_string(),
@@ -44,7 +43,7 @@ impl Lan {
         }
     }
 
-    /// Refuses servers of another kind, if this agent is a server.
+    /// Rejects servers of another implementation if this agent is a server.
     fn validate_kind(&self, candidate: &Candidate<'_>) -> Result<(), Refusal> {
         if !self.is_of_another_kind(candidate) {
             return Ok(());
@@ -56,7 +55,8 @@ impl Lan {
         refuse(candidate.name, &what)
     }
 
-    /// Whether another name is there with this agent's id: this agent may have had that name before.
+    /// Whether a live node with another name has this agent's ID. It may be this agent under a
+    /// former name.
     fn has_own_id(&self, candidate: &Candidate<'_>) -> bool {
         let id = text(candidate.tags, "id");
         candidate.is_present() && candidate.name != self.name && id.eq_ignore_ascii_case(&self.id)
@@ -66,8 +66,8 @@ impl Lan {
         self.server && tags::is_foreign_server(candidate.tags) && candidate.is_present()
     }
 
-    /// Whether it is this agent, or what ran in its place before: only one can have the address.
-    /// What it was is no reason to keep this agent out, nor to leave it unrefuted.
+    /// Whether the candidate is this agent or its predecessor, since only one of them can own the
+    /// address. A predecessor's state must neither keep this agent out nor go unrefuted.
     fn is_own(&self, candidate: &Candidate<'_>) -> bool {
         candidate.name == self.name && candidate.address.ip().to_canonical() == self.ip
     }

@@ -1,8 +1,8 @@
-//! Admits nodes to a pool: before a join, at a merge, and one by one.
+//! Admission rules for a pool, checked before a join, on a merge, and for each individual node.
 //!
-//! [`Lan`] and [`Wan`] ask what Consul agents ask, with their texts, and one thing more: servers of
-//! herald and of Consul are never together in a LAN pool, since a leader takes every server that
-//! it sees there for one that it can replicate to.
+//! [`Lan`] and [`Wan`] apply the same checks as Consul, with the same messages, plus one more:
+//! herald and Consul servers never share a LAN pool, because a leader assumes that it can replicate
+//! to every server there.
 
 mod lan;
 mod wan;
@@ -35,40 +35,39 @@ impl Candidate<'_> {
     }
 }
 
-/// The reason for keeping a node out, as a text for operators that names the node.
+/// Why a node was rejected, as a message for operators that names the node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Refusal(pub String);
 
 /// Decides which nodes may be in a pool. Called by the task that owns the pool; must not block.
 pub trait Admission: Send + Sync + 'static {
-    /// Whether this agent may join the pool whose members are `present`; asked before anything of
-    /// this agent is shown to them.
+    /// Checks whether this agent may join a pool with the members `present`. Called before this
+    /// agent reveals anything about itself to them.
     ///
     /// # Errors
-    /// Why not.
+    /// The reason why it may not.
     fn may_join(&self, present: &[Candidate<'_>]) -> Result<(), Refusal> {
         self.may_merge(present)
     }
 
-    /// Whether all of `candidates` (the members on the other side of a join) may be in one pool
+    /// Checks whether all `candidates`, the members on the other side of a join, may share a pool
     /// with this agent.
     ///
     /// # Errors
-    /// The refusal; none of them is taken in.
+    /// The reason for the rejection. None of the candidates is admitted.
     fn may_merge(&self, candidates: &[Candidate<'_>]) -> Result<(), Refusal> {
         candidates.iter().try_for_each(|it| self.may_enter(it))
     }
 
-    /// Whether a single reported node may be in the pool.
+    /// Checks whether a single reported node may be in the pool.
     ///
     /// # Errors
-    /// Why not; it is not taken in.
+    /// The reason why the node is not admitted.
     fn may_enter(&self, candidate: &Candidate<'_>) -> Result<(), Refusal>;
 
-    /// Finds the indexes of the `candidates` whose presence would prevent a merge. A list shows
-    /// members as alive for a while after they were stopped, so these are pinged before a merge is
-    /// refused because of them.
+    /// Returns the indexes of the `candidates` that would prevent a merge. Stopped members are
+    /// listed as alive for a while, so these are pinged before a merge is rejected because of them.
     fn obstacles(&self, _candidates: &[Candidate<'_>]) -> Vec<usize> {
         Vec::new()
     }

@@ -5,7 +5,7 @@ use crate::tags::{Agent, AgentServer};
 const OWN_ID: &str = "00000000-0000-0000-0000-0000000000aa";
 const OTHER_ID: &str = "00000000-0000-0000-0000-0000000000bb";
 
-/// Somebody in a pool, with the tags that matter.
+/// A test member with the tags that admission looks at.
 #[derive(Clone)]
 struct Somebody {
     name: String,
@@ -82,7 +82,7 @@ fn plain(name: &str) -> Somebody {
     Somebody::new(name, &[])
 }
 
-/// The rules of `n1` at 10.0.0.1.
+/// Returns the rules of agent `n1` at 10.0.0.1.
 fn lan(server: bool) -> Lan {
     let as_server = AgentServer {
         port: 8300,
@@ -102,7 +102,7 @@ fn lan(server: bool) -> Lan {
     Lan::new(&own, [10, 0, 0, 1].into())
 }
 
-/// What all three questions say, which must agree where only one is asked about.
+/// Runs all three admission checks on a single member and asserts that they agree.
 fn verdict(rules: &impl Admission, somebody: &Somebody) -> Result<(), String> {
     let candidate = somebody.candidate();
     let enter = rules.may_enter(&candidate);
@@ -176,7 +176,7 @@ fn another_member_with_the_id_of_this_agent_is_refused() {
     assert_eq!(verdict(&lan(false), &somebody), Err(expected));
     let capitals = OWN_ID.to_uppercase();
     assert!(verdict(&lan(false), &consul_client("c1").with("id", &capitals)).is_err());
-    // What this agent was called before is no conflict.
+    // A dead or left former name of this agent is not a conflict.
     for state in [State::Dead, State::Left] {
         assert_eq!(verdict(&lan(false), &somebody.clone().now(state)), Ok(()));
     }
@@ -218,7 +218,7 @@ fn a_server_keeps_servers_of_consul_out_while_they_are_there() {
         let all = [consul_client("c1"), herald_server("h1"), somebody];
         assert_eq!(merge(&lan(true), &all), Err(expected.to_owned()));
     }
-    // One that others would not use as a server would still be taken for one by a leader.
+    // Even with incomplete tags, a leader would treat this member as a server.
     let odd = Somebody::new("s2", &[("role", "consul"), ("dc", "dc1")]);
     assert!(verdict(&lan(true), &odd).is_err());
     let other = consul_server("s3").with("impl", "somebody/1");
@@ -250,7 +250,7 @@ fn a_herald_server_takes_the_place_of_a_consul_server_of_its_name_and_address() 
         let moved = before.clone().with("dc", "dc2");
         assert_eq!(verdict(&lan(true), &moved), Ok(()));
     }
-    // At another address it is somebody else, who is still there.
+    // At another address it is a different node, which is still alive.
     assert!(verdict(&lan(true), &before.at([10, 0, 0, 2])).is_err());
 }
 
@@ -319,7 +319,7 @@ fn a_second_cluster_of_this_name_is_not_joined_once_the_own_one_is_known() {
     let refusal = rules.may_join(&all).unwrap_err().0;
     let expected = "another cluster has the name of this datacenter, 'dc1': 'new.dc1' at 10.0.0.9:8301, 'c.dc1' at 10.0.0.9:8301";
     assert_eq!((&*refusal, rules.obstacles(&all)), (expected, vec![1, 2]));
-    // A new server of this cluster may come to the WAN pool first.
+    // A new server of this cluster may reach the WAN pool before the LAN pool.
     assert_eq!(rules.may_merge(&all[..2]), Ok(()));
     assert!(rules.may_merge(&all).is_err());
     assert_eq!(

@@ -9,13 +9,14 @@ use herald_types::{Datacenter, MemberStatus};
 use super::{Admission, Candidate, Refusal};
 use crate::tags::Server;
 
-/// Tells by its node whether a server is outside this one's cluster. A new server cannot know that.
+/// Reports whether the server with this node name is outside the local cluster. A new server cannot
+/// know that yet.
 type IsOutside = dyn Fn(&str) -> bool + Send + Sync;
 
-/// The rules of a WAN pool: all live members are servers, and a join brings no second cluster with
-/// the name of this datacenter. Clones share what they know.
+/// The rules of a WAN pool: every live member must be a server, and a join must not bring in a
+/// second cluster with this datacenter's name. Clones share their state.
 ///
-/// Servers may be of any kind: nothing is replicated between datacenters.
+/// Both herald and Consul servers are admitted, because nothing is replicated between datacenters.
 #[derive(Clone, derive_more::Debug)]
 pub struct Wan {
     datacenter: Datacenter,
@@ -24,7 +25,7 @@ pub struct Wan {
 }
 
 impl Wan {
-    /// Makes the rules for a server of `datacenter`.
+    /// Creates the rules for a server in `datacenter`.
     pub fn new(datacenter: Datacenter) -> Self {
         Self {
             datacenter,
@@ -32,13 +33,14 @@ impl Wan {
         }
     }
 
-    /// Lets the rules tell the servers of this cluster from others, by their nodes.
+    /// Installs the predicate that tells other clusters' servers from this cluster's, by node name.
     pub fn know_cluster(&self, is_outside: impl Fn(&str) -> bool + Send + Sync + 'static) {
         self.is_outside.get_or_init(|| Box::new(is_outside));
     }
 
-    /// Whether it is a server of another cluster with this datacenter's name. One of herald that joins
-    /// here may be new to this cluster, so those count only where this server `joins` them.
+    /// Whether the candidate is a server of another cluster with this datacenter's name. An
+    /// incoming herald server may be new to this cluster, so herald servers count only if this
+    /// server is the one that `joins`.
     fn is_namesake(&self, candidate: &Candidate<'_>, joins: bool) -> bool {
         let server = read(candidate).filter(|it| it.datacenter == self.datacenter);
         let is_outside = self.is_outside.get();

@@ -1,25 +1,24 @@
-//! Messages that wait while the socket is emptied, so that answers to pings never wait behind
-//! them.
+//! Buffers gossip messages while the socket is drained, so that acks never wait behind them.
 //!
-//! Two stacks, as members expect: alive messages go first, and the newest before older ones, whose
-//! news it often replaces. A full stack drops what comes.
+//! There are two stacks, as peers expect. Alive messages go first, and newer messages go before
+//! older ones, which they often supersede. A full stack drops new messages.
 
 use std::net::SocketAddr;
 
 use crate::wire::Message;
 
-/// Messages that each stack holds.
+/// Capacity of each stack.
 const DEPTH_MAX: usize = 1_024;
 
-/// Octets of buffers that are kept for the next message; longer ones are given back.
+/// Maximum capacity in bytes of a buffer that is reused. Larger ones are freed.
 const KEPT_OCTETS: usize = 2_048;
 
-/// The two stacks.
+/// The stacks of deferred messages.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     alive: Vec<QueuedMessage>,
     others: Vec<QueuedMessage>,
-    /// Buffers of messages that were taken.
+    /// Reusable buffers from processed messages.
     spare: Vec<Vec<u8>>,
 }
 
@@ -31,7 +30,7 @@ struct QueuedMessage {
 }
 
 impl Backlog {
-    /// Whether `message` can wait: its sender does not time an answer.
+    /// Whether `message` can be deferred because its sender is not timing a response.
     pub(super) fn takes(message: &Message<'_>) -> bool {
         match message {
             Message::Ping(_)
@@ -42,7 +41,7 @@ impl Backlog {
         }
     }
 
-    /// Lets `message` wait. Whether there was room for it.
+    /// Queues `message`. Returns `false` if its stack is full.
     pub(super) fn push(&mut self, from: SocketAddr, message: &Message<'_>) -> bool {
         let stack = match message {
             Message::Alive(_) => &mut self.alive,
@@ -57,7 +56,7 @@ impl Backlog {
         true
     }
 
-    /// Hands over the next message. Whether there was one.
+    /// Passes the next message to `handle`. Returns `false` if there is none.
     pub(super) fn pop(&mut self, handle: impl FnOnce(SocketAddr, Message<'_>)) -> bool {
         let Some(QueuedMessage { from, mut octets }) =
             self.alive.pop().or_else(|| self.others.pop())
@@ -74,7 +73,7 @@ impl Backlog {
         true
     }
 
-    /// Messages that wait.
+    /// Returns the number of queued messages.
     pub(super) fn len(&self) -> usize {
         self.alive.len() + self.others.len()
     }

@@ -1,4 +1,4 @@
-//! How a pool is run.
+//! Pool configuration.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use crate::keyring::Keyring;
 use crate::serf::{self, Own};
 use crate::{swim, wire};
 
-/// Which pool it is; also the value of the label `pool` in the figures.
+/// Identifies the LAN or WAN pool. Also the value of the `pool` metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Scope {
@@ -20,45 +20,43 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// The word for it: `lan` or `wan`.
+    /// Returns `lan` or `wan`.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
 }
 
-/// How a pool is run.
+/// The configuration of one pool.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Which pool it is.
+    /// LAN or WAN.
     pub scope: Scope,
-    /// Address and port to listen on, UDP and TCP. Port 0 takes a free one.
+    /// The UDP and TCP address to listen on. Port 0 picks a free port.
     pub bind: SocketAddr,
-    /// Name, address and tags of this node; a port of 0 in its address stands for the one that was
-    /// bound.
+    /// This node's name, advertised address and tags. Port 0 stands for the bound port.
     pub own: Own,
-    /// Timing of membership. What the layers around a packet add is taken off its
-    /// `packet_octets_max` here.
+    /// SWIM timing and limits. The pool subtracts the codec's overhead from the maximum packet
+    /// size.
     pub swim: swim::Config,
-    /// Timing of the layer above.
+    /// Serf timing and limits.
     pub serf: serf::Config,
-    /// How packets and streams are wrapped.
+    /// Framing and encryption settings for packets and streams.
     pub wire: wire::Settings,
     /// The keys; `None` for no encryption.
     pub keyring: Option<Keyring>,
-    /// Where the keys are kept when they change; `None` not to keep them.
+    /// The file that keyring changes are persisted to, if any.
     pub keyring_file: Option<PathBuf>,
-    /// Where the members are kept for a restart; `None` not to keep them.
+    /// The file that members are persisted to for a restart, if any.
     pub snapshot: Option<PathBuf>,
-    /// Whether members that were kept are joined although this node had left
-    /// (`rejoin_after_leave`).
+    /// Whether to rejoin the persisted members even if this node had left (`rejoin_after_leave`).
     pub rejoin_after_leave: bool,
-    /// Networks whose members are talked to; empty for all (`serf_lan_allowed_cidrs`).
+    /// The networks that members may be in; empty allows all (`serf_lan_allowed_cidrs`).
     pub allowed: Vec<Network>,
-    /// Streams served at a time. 128; of one address 8.
+    /// Maximum concurrent inbound streams, normally 128. One address may use 8.
     pub streams_max: usize,
 }
 
-/// Whether one of `allowed` contains `ip`; all do where there are none.
+/// Whether `ip` is in one of the `allowed` networks. An empty list allows every address.
 pub(super) fn is_allowed(allowed: &[Network], ip: IpAddr) -> bool {
     allowed.is_empty() || allowed.iter().any(|network| network.contains(ip))
 }

@@ -1,4 +1,4 @@
-//! Figures of pools, told apart by the label `pool`.
+//! Gossip metrics, labelled by `pool`.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -11,17 +11,17 @@ use super::config::Scope;
 use crate::swim::Troubles;
 use crate::wire::{Message, MessageType};
 
-/// Why the pool drops a packet or message. The codec has reasons of its own, `DropReason`.
+/// Why the pool dropped a packet or message. See `DropReason` for the codec's reasons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Reason {
-    /// It comes from outside the allowed networks.
+    /// The sender is outside the allowed networks.
     Network,
-    /// Too many wait already.
+    /// The backlog is full.
     Queue,
-    /// The kernel did not hand it over, or tells that one sent before did not arrive.
+    /// The receive call failed, or reported that an earlier packet was not delivered.
     Receive,
-    /// The kernel did not take it.
+    /// The send call failed.
     Send,
 }
 
@@ -29,22 +29,22 @@ pub(super) enum Reason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum StreamEnd {
-    /// Its exchange is over.
+    /// The exchange completed.
     Served,
-    /// It was no message.
+    /// The stream did not carry a valid message.
     Unreadable,
-    /// Time was over.
+    /// The stream timed out.
     TimedOut,
-    /// The network failed, or the other side closed.
+    /// The network failed or the peer closed the stream.
     Failed,
-    /// There were as many streams as there may be.
+    /// The limit on concurrent streams was reached.
     TooMany,
-    /// It came from outside the allowed networks.
+    /// The peer is outside the allowed networks.
     Network,
 }
 
 figures! {
-    /// The families, registered once for all pools of an agent.
+    /// The metric families, registered once for all pools of an agent.
     struct Families {
         packets_in: Counter[pool] = "gossip_packets_received", "Packets received";
         packets_out: Counter[pool] = "gossip_packets_sent", "Packets sent";
@@ -66,12 +66,12 @@ figures! {
     }
 }
 
-/// The figures of one pool.
+/// The metrics of one pool.
 #[derive(Debug)]
 pub(super) struct Counts {
     pool: &'static str,
     families: Families,
-    // Looked up once: these count for each packet.
+    // Cached to avoid a label lookup for every packet.
     packets_in: Counter,
     packets_out: Counter,
     octets_in: Counter,
@@ -80,7 +80,7 @@ pub(super) struct Counts {
 }
 
 impl Counts {
-    /// The figures of the pool `scope`.
+    /// Creates the metrics of the pool `scope`.
     pub(super) fn new(scope: Scope, metrics: &Metrics) -> Self {
         let families = metrics.set(Families::new);
         let pool = scope.as_str();
@@ -96,19 +96,19 @@ impl Counts {
         }
     }
 
-    /// Counts a packet that came in.
+    /// Counts a received packet.
     pub(super) fn received(&self, octets: usize) {
         self.packets_in.inc();
         self.octets_in.inc_by(octets as u64);
     }
 
-    /// Counts a packet that went out.
+    /// Counts a sent packet.
     pub(super) fn sent(&self, octets: usize) {
         self.packets_out.inc();
         self.octets_out.inc_by(octets as u64);
     }
 
-    /// Counts a message that came in.
+    /// Counts a received message.
     pub(super) fn message(&self, message: &Message<'_>) {
         self.messages[MessageType::from(message) as usize].inc();
     }
@@ -118,17 +118,17 @@ impl Counts {
         self.families.dropped.with([self.pool, reason.into()]).inc();
     }
 
-    /// Counts a stream that has ended.
+    /// Counts a finished inbound stream.
     pub(super) fn stream(&self, end: StreamEnd) {
         self.families.streams.with([self.pool, end.into()]).inc();
     }
 
-    /// Counts a node that the admission refused.
+    /// Counts a node that admission rejected.
     pub(super) fn refused(&self) {
         self.families.refused.with([self.pool]).inc();
     }
 
-    /// Raises the counters to the sums that the protocol has kept since the start.
+    /// Advances the counters to the protocol's running totals.
     pub(super) fn troubles(&self, troubles: Troubles, coordinate_resets: u64) {
         for (family, sum) in [
             (&self.families.probes_failed, troubles.probes_failed),
@@ -140,7 +140,7 @@ impl Counts {
         }
     }
 
-    /// Shows how many members there are of each status.
+    /// Sets the number of members in each status.
     pub(super) fn members(&self, members: &[Member]) {
         use MemberStatus::{Alive, Failed, Leaving, Left};
         for status in [Alive, Leaving, Left, Failed] {
@@ -150,21 +150,21 @@ impl Counts {
         }
     }
 
-    /// Shows the Lamport times, by what they order.
+    /// Sets the time of each Lamport clock.
     pub(super) fn clocks(&self, times: impl IntoIterator<Item = (&'static str, u64)>) {
         for (clock, time) in times {
             set_count(&self.families.clocks.with([self.pool, clock]), time);
         }
     }
 
-    /// Shows how many messages wait in each queue.
+    /// Sets the length of each queue.
     pub(super) fn queues(&self, lengths: impl IntoIterator<Item = (&'static str, usize)>) {
         for (queue, length) in lengths {
             set_count(&self.families.queues.with([self.pool, queue]), length);
         }
     }
 
-    /// Shows how far this node doubts itself.
+    /// Sets the Lifeguard local health score.
     pub(super) fn health_score(&self, score: u32) {
         set_count(&self.families.health_score.with([self.pool]), score);
     }

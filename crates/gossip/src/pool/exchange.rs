@@ -1,6 +1,6 @@
-//! Streams that go out: looks, push/pulls, and the requests of the protocol.
+//! Outbound streams: pre-join inspections, push/pulls, and streams requested by the protocol.
 //!
-//! A look is a push/pull before a join that shows nothing of this node.
+//! An inspection is a push/pull before a join that reveals nothing about this node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,14 +13,14 @@ use crate::actions::Request;
 use crate::serf::Input;
 use crate::wire::{PushPull, StreamMessage};
 
-/// Letters of the other side's complaint that are passed on.
+/// Maximum number of characters kept from a peer's error message.
 const REMOTE_ERROR_LETTERS_MAX: usize = 256;
 
-/// Looks at the pool that `to` is in, without showing anything of this node, and asks the
-/// admission whether it may be joined.
+/// Fetches the state of the pool that `to` belongs to, without revealing this node, and checks
+/// whether admission allows joining it.
 ///
 /// # Errors
-/// It was not reached, or may not be joined.
+/// The peer is unreachable, or the pool may not be joined.
 pub(super) async fn look(shared: &Shared, to: SocketAddr) -> Result<(), JoinFailure> {
     let content = state(shared, false, false).await?;
     let answer = round(shared, to, &content).await?;
@@ -35,10 +35,10 @@ pub(super) async fn look(shared: &Shared, to: SocketAddr) -> Result<(), JoinFail
         .map_err(|refusal| JoinFailure::Join(refusal.0))
 }
 
-/// Exchanges state with `to` and takes in what it knows.
+/// Exchanges state with `to` and merges what it sends.
 ///
 /// # Errors
-/// It was not reached, or its state is refused.
+/// The peer is unreachable, or its state is rejected.
 pub(super) async fn push_pull(
     shared: &Shared,
     to: SocketAddr,
@@ -63,7 +63,8 @@ pub(super) async fn push_pull(
     merged.ok_or_else(stopped)?.map_err(JoinFailure::Join)
 }
 
-/// Does what the protocol asks for, unless as much is under way as may be.
+/// Spawns a task for a stream that the protocol requested. Drops the request if too many streams
+/// are open.
 pub(super) fn carry_out(shared: &Arc<Shared>, request: Request) {
     let (Request::Ping { to, .. } | Request::Exchange { to, .. }) = request;
     if !is_allowed(&shared.allowed, to.ip()) {
@@ -110,7 +111,7 @@ fn push_pull_of(to: SocketAddr, answer: &[u8]) -> Result<PushPull<'_>, String> {
     match StreamMessage::decode(answer) {
         Ok(StreamMessage::PushPull(remote)) => Ok(remote),
         Ok(StreamMessage::Error(error)) => {
-            // It is shown to people and kept in logs.
+            // The text comes from the peer and ends up in logs, so bound and escape it.
             let shown: String = error.chars().take(REMOTE_ERROR_LETTERS_MAX).collect();
             Err(format!("remote error: {}", shown.escape_debug()))
         }

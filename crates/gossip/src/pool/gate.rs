@@ -1,4 +1,4 @@
-//! The admission of a pool, with the networks that it is confined to before it.
+//! Wraps a pool's admission rules with its network allowlist.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,13 +8,13 @@ use herald_types::Network;
 use super::config::is_allowed;
 use crate::admission::{Admission, Candidate, Refusal};
 
-/// Asks the networks, then the admission.
+/// Checks the allowed networks, then the inner admission rules.
 pub(super) struct Gate {
-    /// Decides about the nodes in allowed networks.
+    /// The rules for nodes inside the allowed networks.
     pub(super) inner: Arc<dyn Admission>,
-    /// The networks; none for all.
+    /// The allowed networks; empty allows all.
     pub(super) allowed: Vec<Network>,
-    /// This node, which may be anywhere.
+    /// This node's address, which is exempt.
     pub(super) own: SocketAddr,
 }
 

@@ -1,4 +1,4 @@
-//! Joins others, once or until it works.
+//! Joins a pool, once or with retries.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,24 +17,24 @@ use crate::serf::SavedState;
 use crate::swim::Name;
 use crate::transport::resolve;
 
-/// Shortest pause before a busy agent is tried again.
+/// Minimum delay before retrying a busy agent.
 const BUSY_PAUSE: Duration = Duration::from_millis(750);
 
-/// An agent to join: a name or address with an optional port (`10.0.0.1`, `[::1]:8301`,
-/// `agent.example:8301`), the pool's own port being the default. What stands before a `/` is the
-/// name of the node that is expected there, for people to read.
+/// An agent to join: a host name or address with an optional port (`10.0.0.1`, `[::1]:8301`,
+/// `agent.example:8301`). The port defaults to the pool's own. A prefix before `/` names the
+/// expected node and is informational only.
 pub type Target = String;
 
 /// The result of a join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JoinOutcome {
-    /// Agents that were reached.
+    /// Number of agents that were joined.
     pub reached: usize,
-    /// Why others were not.
+    /// The targets that failed, each with its reason.
     pub failed: Vec<(Target, JoinFailure)>,
 }
 
-/// No agent was reached within the allowed attempts. Nothing was changed.
+/// No agent was reached within the allowed number of attempts.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("no agent joined in {attempts} attempts, the last one: {}", reasons(.failed))]
 pub struct RetryError {
@@ -44,17 +44,17 @@ pub struct RetryError {
     pub failed: Vec<(Target, JoinFailure)>,
 }
 
-/// Each target and why it was not joined, on one line.
+/// Formats each failed target and its reason on one line.
 pub fn reasons(failed: &[(Target, JoinFailure)]) -> String {
     let reasons = failed.iter();
     let reasons = reasons.map(|(target, failure)| format!("{target}: {failure}"));
     reasons.collect::<Vec<_>>().join("; ")
 }
 
-/// Joins `targets` one after the other.
+/// Joins `targets` sequentially.
 pub(super) async fn join(shared: &Shared, targets: &[Target], ignore_old: bool) -> JoinOutcome {
     let mut joined = JoinOutcome::default();
-    // Never closed; were it, there would be nothing to wait for.
+    // The semaphore is never closed, so the result can be ignored.
     let _turn = shared.joins.acquire().await;
     for target in targets {
         let host = target
@@ -84,12 +84,13 @@ async fn join_one(shared: &Shared, to: SocketAddr, ignore_old: bool) -> Result<(
         let reason = format!("address {} is not in the allowed networks", to.ip());
         return Err(JoinFailure::Join(reason));
     }
+    // Inspect first, so that a pool that may not be joined never learns of this node.
     look(shared, to).await?;
     push_pull(shared, to, true, ignore_old).await
 }
 
-/// Joins those that were there before the restart, one after the other until one answers. The WAN
-/// pool goes on with all that are still failed then: the first may know no more than its own datacenter.
+/// Tries the members known before the restart until one responds. The WAN pool then continues with
+/// all that are still failed, because the first may know only its own datacenter.
 pub(super) async fn rejoin(shared: Arc<Shared>, remembered: SavedState) {
     let saved = remembered.members.into_iter();
     let failed = saved.filter(|(name, _)| !remembered.alive.contains_key(name.as_str()));
@@ -119,12 +120,11 @@ pub(super) async fn rejoin(shared: Arc<Shared>, remembered: SavedState) {
     }
 }
 
-/// Keeps trying to join `targets` until one is reached; how many were.
+/// Retries joining `targets` until at least one is reached, and returns how many were.
 ///
-/// `interval` is the time between the end of an attempt and the next one, at most about a second
-/// where a target was too busy to answer, as when many agents start together; `attempts_max` of 0
-/// is for ever. Each attempt that fails is told in the log; what came of all of them is for the
-/// caller to tell.
+/// `interval` is the delay between attempts. It is capped at about a second if a target was too
+/// busy to respond, as when many agents start together. An `attempts_max` of 0 retries forever.
+/// Each failed attempt is logged; reporting the final result is up to the caller.
 ///
 /// # Errors
 /// No target was reached in `attempts_max` attempts.
@@ -156,8 +156,8 @@ pub async fn retry_join(
     }
 }
 
-/// Time until the next attempt, after one that failed so. Jitter spreads the agents that were
-/// turned away together.
+/// Returns the delay before the next attempt. Jitter spreads out agents that a busy target rejected
+/// at the same time.
 fn pause(interval: Duration, failed: &[(Target, JoinFailure)]) -> Duration {
     let closed = |(_, failure): &(Target, JoinFailure)| matches!(failure, JoinFailure::Closed(_));
     if !failed.iter().any(closed) {

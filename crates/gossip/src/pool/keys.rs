@@ -1,4 +1,5 @@
-//! Key queries: what this node does with its own keyring, and what all members answer.
+//! Keyring queries: applies operations to the local keyring and collects the responses of all
+//! members.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,28 +11,28 @@ use super::shared::{QueryAnswers, Shared};
 use crate::keyring::{Key, Keyring, KeyringError};
 use crate::serf::{Input, KeyAnswer, KeyOperation, QueryId};
 
-/// Answer where packets are not encrypted; peers send the same text.
+/// The response when encryption is disabled. Peers send the same text.
 const NO_KEYRING: &str = "No keyring to modify (encryption not enabled)";
 
-/// Answer to a list query where packets are not encrypted.
+/// The response to a list query when encryption is disabled.
 const EMPTY_KEYRING: &str = "Keyring is empty (encryption not enabled)";
 
-/// Answer to one query too many.
+/// The response when the operation queue is full.
 pub(super) const BUSY: &str = "too many key operations at a time";
 
-/// Operations on this node's keyring that may wait.
+/// Maximum number of queued operations on the local keyring.
 pub(super) const WAITING_MAX: usize = 16;
 
-/// Answers of all members to a key query.
+/// The responses of all members to a keyring query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyReport {
-    /// Members that were asked: all that are alive.
+    /// Number of members queried: all that are alive.
     pub members: usize,
-    /// Each answer, by name.
+    /// The responses, sorted by member name.
     pub answers: Vec<(String, KeyAnswer)>,
 }
 
-/// Decodes the answers to a key query. One that cannot be read counts as an answer that says so.
+/// Decodes the responses to a keyring query. A malformed one is reported as a failure.
 pub(super) fn report(asked: QueryAnswers) -> KeyReport {
     let answers = asked.answers.into_iter();
     let mut answers: Vec<_> = answers
@@ -48,11 +49,11 @@ pub(super) fn report(asked: QueryAnswers) -> KeyReport {
     }
 }
 
-/// One operation for the keyring of this node, and the query to answer.
+/// An operation on the local keyring, with the query to respond to.
 pub(super) type Operation = (QueryId, KeyOperation);
 
-/// Does operations one after the other: each works on what the one before left, and has its file
-/// written before it holds and is answered.
+/// Applies operations one at a time, so that each sees the result of the previous one. The keyring
+/// file is written before a change takes effect or is acknowledged.
 pub(super) async fn work(
     shared: Arc<Shared>,
     file: Option<PathBuf>,

@@ -1,4 +1,4 @@
-//! Keeps the log short where others decide how often something happens.
+//! Rate-limits log lines that remote peers can trigger.
 
 use herald_base::log::INTERVAL;
 
@@ -6,7 +6,7 @@ use crate::actions::Time;
 
 pub(super) use herald_base::log::OncePerMinute;
 
-/// Counts what happens and says once a minute how often.
+/// Counts occurrences and reports their number at most once a minute.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     count: u64,
@@ -14,7 +14,7 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Counts one more. How many there were since the last line, if another is due.
+    /// Counts one occurrence. If a log line is due, returns the count since the previous one.
     pub(super) fn add(&mut self, now: Time) -> Option<u64> {
         self.count += 1;
         if self

@@ -1,14 +1,14 @@
-//! One pool: the task that drives its protocol, and what other parts hold of it.
+//! A running gossip pool: the task that drives the protocol, and the handle that other components
+//! use.
 //!
-//! [`Pool`] is that; it puts commands into the bounded queue of the one task (`driver`) and reads
-//! what that task publishes. Streams have tasks of their own (`serve` for those that come in,
-//! `exchange` for those that go out), which ask the one task for this node's state and hand it
-//! the other's.
+//! [`Pool`] is the handle. It sends commands to the bounded queue of the `driver` task and reads
+//! what that task publishes. Streams run in their own tasks (`serve` for inbound, `exchange` for
+//! outbound), which get the local state from the driver and pass it the remote state.
 //!
-//! **Invariant**: only the driver changes the protocol's state. Others look into it for an instant
-//! (coordinates, figures), under a lock that no task holds while waiting.
+//! **Invariant**: only the driver changes the protocol state. Other tasks read it briefly
+//! (coordinates, statistics) under a lock that no task holds while waiting.
 //!
-//! **Invariant**: once a leave has been told, or the agent stops, the pool answers nothing more.
+//! **Invariant**: once a leave has propagated or the agent stops, the pool no longer responds.
 
 mod backlog;
 mod config;
@@ -48,15 +48,15 @@ use herald_types::Member;
 use driver::Driver;
 use shared::{Command, Shared};
 
-/// Why a pool does not start. Nothing of it is left running.
+/// A pool failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Another program may have the port.
+    /// The port could not be bound, perhaps because another program uses it.
     #[error("cannot listen on {address} for gossip: {source}")]
     Bind {
-        /// Where.
+        /// The bind address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         source: std::io::Error,
     },
     /// The tags are too long.
@@ -65,17 +65,17 @@ pub enum StartError {
     /// A file of the pool cannot be read or written.
     #[error("cannot use {path}: {source}")]
     File {
-        /// Which.
+        /// The file's path.
         path: String,
-        /// Why not.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
 
-/// Why the pool did not do something. Nothing was changed.
+/// A pool operation failed and had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
-    /// The protocol refuses.
+    /// The protocol rejected the operation.
     #[error(transparent)]
     Serf(#[from] serf::SerfError),
     /// The agent is stopping.
@@ -83,7 +83,7 @@ pub enum PoolError {
     Stopped,
 }
 
-/// A running pool. Clones share it.
+/// A handle to a running pool. Clones share the pool.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Pool({:?}, {})", shared.scope, shared.address)]
 pub struct Pool {
@@ -91,7 +91,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// Binds the sockets and starts the pool; joins only the members that the snapshot knows.
+    /// Binds the sockets and starts the pool. It joins only the members recorded in the snapshot.
     ///
     /// # Errors
     /// [`StartError`].
@@ -113,52 +113,53 @@ impl Pool {
         Ok(Self { shared })
     }
 
-    /// Address that it listens on.
+    /// Returns the address that the pool listens on.
     pub fn address(&self) -> SocketAddr {
         self.shared.address
     }
 
-    /// Name of this agent in the pool.
+    /// Returns this agent's name in the pool.
     pub fn name(&self) -> &str {
         &self.shared.name
     }
 
-    /// Whether it knew other members when the agent last stopped, and so rejoins them by itself.
+    /// Whether the pool had other members when the agent last stopped, and so rejoins them
+    /// automatically.
     pub fn rejoins(&self) -> bool {
         self.shared.rejoins
     }
 
-    /// All members in the order of their names, as last published; never waits.
+    /// Returns the last published members, sorted by name. Never blocks.
     pub fn members(&self) -> Arc<[Member]> {
         Arc::clone(&self.shared.members.load())
     }
 
-    /// Changes whenever the members do.
+    /// Returns a receiver that is notified whenever the members change.
     pub fn members_changed(&self) -> watch::Receiver<u64> {
         self.shared.changed.subscribe()
     }
 
-    /// User events from now on. A slow receiver misses the oldest.
+    /// Subscribes to user events. A slow receiver loses the oldest.
     pub fn events(&self) -> broadcast::Receiver<UserEvent> {
         self.shared.events.subscribe()
     }
 
-    /// Joins the agents at `targets`: names are looked up, each address is tried. Looks first, and
-    /// joins only if the admission lets it. Takes at most the stream's deadline for each of the
-    /// two.
+    /// Joins the agents at `targets`, resolving names and trying every address. Each join first
+    /// inspects the remote pool and proceeds only if admission allows it. Each of the two steps
+    /// takes at most the stream timeout.
     pub async fn join(&self, targets: &[Target], ignore_old: bool) -> JoinOutcome {
         join::join(&self.shared, targets, ignore_old).await
     }
 
-    /// Announces that this node leaves, and waits until that has spread.
+    /// Announces that this node is leaving, and waits until that has propagated.
     ///
     /// # Errors
-    /// The agent is stopping already.
+    /// The agent is already stopping.
     pub async fn leave(&self) -> Result<(), PoolError> {
         self.ask(Command::Leave).await
     }
 
-    /// Declares that a failed member has left; `prune` forgets it at once.
+    /// Marks a failed member as left. With `prune`, also removes it immediately.
     ///
     /// # Errors
     /// No member has that name.
@@ -168,10 +169,10 @@ impl Pool {
         forced.await.map(drop)
     }
 
-    /// Tells all members something.
+    /// Broadcasts a user event to all members and returns its Lamport time.
     ///
     /// # Errors
-    /// It is too long.
+    /// The event is too large.
     pub async fn fire(
         &self,
         name: &str,
@@ -189,7 +190,7 @@ impl Pool {
         })
     }
 
-    /// Has all members, this one too, do something with their keys, and waits for their answers.
+    /// Runs a keyring operation on all members, including this one, and collects their responses.
     ///
     /// # Errors
     /// The agent is stopping.
@@ -203,7 +204,7 @@ impl Pool {
         Ok(keys::report(asked?))
     }
 
-    /// Other tags for this node.
+    /// Replaces this node's tags.
     ///
     /// # Errors
     /// They are too long.
@@ -211,12 +212,12 @@ impl Pool {
         self.apply(Input::SetTags(tags)).await.map(drop)
     }
 
-    /// This node's coordinate.
+    /// Returns this node's coordinate.
     pub fn coordinate(&self) -> Coordinate {
         self.shared.protocol().coordinate()
     }
 
-    /// The coordinate of a member as this node last heard it.
+    /// Returns the last coordinate received from a member.
     pub fn coordinate_of(&self, name: &str) -> Option<Coordinate> {
         self.shared.protocol().coordinate_of(name)
     }
@@ -226,35 +227,35 @@ impl Pool {
         Some(self.coordinate().distance(&self.coordinate_of(name)?))
     }
 
-    /// Whether this name is known as that of a former member.
+    /// Whether `name` is known to be a former member.
     pub fn was_member(&self, name: &str) -> bool {
         self.shared.protocol().was_member(name)
     }
 
-    /// Whether no member has been heard for so long that this agent is cut off, or alone.
+    /// Whether no member has been heard from for so long that this agent must be partitioned or
+    /// alone.
     pub fn is_silent(&self) -> bool {
         self.shared.protocol().swim().is_silent(self.shared.now())
     }
 
-    /// Whether `member` answers a ping over TCP within a second, whatever its status is.
+    /// Whether `member` acks a TCP ping within a second, regardless of its status.
     pub async fn answers(&self, member: &Member) -> bool {
         let address = SocketAddr::new(member.address, member.port);
         presence::answers(&self.shared, &member.name, address).await
     }
 
-    /// Subscribes to this server's verdicts on which members are reachable. A slow receiver misses
-    /// the oldest.
+    /// Subscribes to this server's fast probe results. A slow receiver loses the oldest.
     pub fn verdicts(&self) -> broadcast::Receiver<Verdict> {
         self.shared.verdicts.subscribe()
     }
 
-    /// Gives this server work as a witness. Does nothing once the agent stops.
+    /// Sends an input to this server's fast prober. Does nothing once the agent is stopping.
     pub async fn witness(&self, input: WitnessInput) {
         let input = swim::Input::Witness(input);
         self.shared.feed(Input::Swim(input)).await;
     }
 
-    /// Whether an agent at `ip` was refused the name of another one, which answers.
+    /// Whether an agent at `ip` was denied `name` because its current holder still responds.
     pub fn refuses(&self, name: &str, ip: std::net::IpAddr) -> bool {
         self.shared.protocol().swim().refuses(name, ip)
     }
@@ -264,7 +265,7 @@ impl Pool {
         self.shared.keyring.load().is_some()
     }
 
-    /// Figures for people (`info`), by name.
+    /// Returns the named statistics that `info` shows.
     pub fn figures(&self) -> Vec<(String, String)> {
         let figures = self.shared.protocol().figures();
         let figures = figures.into_iter();

@@ -1,4 +1,4 @@
-//! Opens a stream, sends one message and reads its answer.
+//! Opens a stream, sends one message and reads the response.
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -12,23 +12,23 @@ use crate::swim::Input;
 use crate::transport::{Content, StreamError, dial};
 use crate::wire::{Ping, StreamMessage};
 
-/// Why one target was not joined; nothing was changed. The texts are for people to read.
+/// Why a target could not be joined. The messages are meant for operators.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JoinFailure {
-    /// It has no address: the name is not known, or is none.
+    /// The target is invalid or its name does not resolve.
     #[error("{0}")]
     Lookup(String),
-    /// It was not reached, as in `dial tcp 127.0.0.1:1: connect: connection refused`, or one of
-    /// both sides refuses.
+    /// The target is unreachable (`dial tcp 127.0.0.1:1: connect: connection refused`), or either
+    /// side rejected the join.
     #[error("{0}")]
     Join(String),
-    /// It closed the stream without an answer, as an agent does that serves as many as it may.
+    /// The target closed the stream without responding, as an agent does at its stream limit.
     #[error("{0}")]
     Closed(String),
 }
 
-/// Pings `node` over a stream. Returns the input for its ack, or for its host's refusal; `None` if
-/// neither comes within `limit`.
+/// Pings `node` over TCP. Returns the SWIM input for an ack or a refused connection, or `None` if
+/// neither happens within `limit`.
 pub(super) async fn ping(
     shared: &Shared,
     to: SocketAddr,
@@ -57,7 +57,7 @@ pub(super) async fn ping(
     pinged.await.ok()?
 }
 
-/// Sends `content` to `to` and reads the answer, all within a stream's deadline.
+/// Connects to `to`, sends `content` and reads the response, all within the stream timeout.
 pub(super) async fn round(
     shared: &Shared,
     to: SocketAddr,
@@ -73,7 +73,7 @@ pub(super) async fn round(
     answered.unwrap_or_else(|_| Err(JoinFailure::Join(format!("stream with {to}: i/o timeout"))))
 }
 
-/// Sends `content` over a stream to `to` and reads the answer.
+/// Sends `content` on an open stream and reads the response.
 async fn talk(
     shared: &Shared,
     mut stream: TcpStream,

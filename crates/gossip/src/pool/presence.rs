@@ -1,7 +1,7 @@
-//! Whether members are there that would keep two pools apart.
+//! Checks whether the members that would block a merge of two pools are really alive.
 //!
-//! A list of members shows an agent as alive for a while after it was stopped. Before a join is
-//! refused because of it, the agent itself is asked.
+//! A stopped agent is listed as alive for a while, so it is pinged before a join is rejected
+//! because of it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,18 +16,18 @@ use crate::serf::{Tags, meta};
 use crate::swim::{Input, State};
 use crate::wire::NodeState;
 
-/// Members that are asked for one exchange; others are believed to be there.
+/// Maximum number of members pinged per exchange. Any others are assumed to be alive.
 const ASKED_MAX: usize = 16;
-/// Silence after which a member counts as gone.
+/// A member that does not ack within this time is considered gone.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// The tags of each node, in their order; none where they cannot be read.
+/// Decodes the tags of each node, in order. Malformed tags become empty.
 pub(super) fn tags_of(nodes: &[NodeState<'_>]) -> Vec<Tags> {
     let tags = nodes.iter().map(|node| meta::decode(node.meta));
     tags.map(Result::unwrap_or_default).collect()
 }
 
-/// The nodes of an exchange as the admission sees them. Port 0 means `port`.
+/// Converts the nodes of a push/pull to admission candidates. Port 0 is replaced by `port`.
 pub(super) fn candidates<'a>(
     nodes: &[NodeState<'a>],
     tags: &'a [Tags],
@@ -38,7 +38,7 @@ pub(super) fn candidates<'a>(
         .collect()
 }
 
-/// Names of the nodes that the admission would refuse an exchange for, and that do not answer.
+/// Returns the names of the nodes that would block the merge but do not respond to a ping.
 pub(super) async fn absent(shared: &Shared, nodes: &[NodeState<'_>]) -> Vec<String> {
     let obstacles: Vec<_> = {
         let tags = tags_of(nodes);
@@ -61,7 +61,7 @@ pub(super) async fn absent(shared: &Shared, nodes: &[NodeState<'_>]) -> Vec<Stri
 
 /// Returns `name` if no node of that name answers at `address`.
 async fn is_absent(shared: &Shared, name: String, address: SocketAddr) -> Option<String> {
-    // A node that may not be called is believed to be there.
+    // A node outside the allowed networks cannot be pinged, so assume that it is alive.
     if !is_allowed(&shared.allowed, address.ip()) {
         return None;
     }

@@ -1,4 +1,4 @@
-//! Streams that come in: one message, its answer, and the end.
+//! Serves inbound streams, each of which carries one request and at most one response.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,11 +17,11 @@ use super::shared::{Command, RemoteState, Shared};
 use crate::transport::{StreamError, canonical};
 use crate::wire::{Ack, StreamMessage};
 
-/// Streams of one address that are served at a time.
+/// Maximum concurrent streams from one address.
 const STREAMS_OF_ONE_MAX: usize = 8;
 
-/// Pause after the system refused to accept: descriptors are used up, and the next attempt would
-/// be refused as well.
+/// Delay after a failed accept. The process is probably out of file descriptors, so an immediate
+/// retry would fail too.
 const REFUSED_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts streams until the pool closes, at most `streams_max` at a time.
@@ -87,13 +87,13 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
             };
             StreamMessage::Ack(ack).to_octets()
         }
-        // A ping for another node gets no answer, as over UDP.
+        // As over UDP, a ping addressed to another node is ignored.
         Ok(StreamMessage::Ping(_)) => return StreamEnd::Served,
         Ok(StreamMessage::User(_)) => {
             let _ = shared.commands.send(Command::User(from, content)).await;
             return StreamEnd::Served;
         }
-        // Answers belong to streams that this node opened.
+        // Responses are only valid on streams that this node opened.
         Ok(StreamMessage::Ack(_) | StreamMessage::Error(_)) => return StreamEnd::Unreadable,
         Err(malformed) => return refuse(shared, stream, from, &malformed.to_string()).await,
     };
@@ -103,7 +103,7 @@ async fn serve(shared: &Shared, mut stream: TcpStream, from: SocketAddr) -> Stre
     }
 }
 
-/// Tells the other side why its message could not be read.
+/// Sends the peer the reason why its message could not be read.
 async fn refuse(
     shared: &Shared,
     mut stream: TcpStream,
@@ -111,7 +111,7 @@ async fn refuse(
     error: &str,
 ) -> StreamEnd {
     tracing::debug!("stream from {from} could not be read: {error}");
-    // Whether it hears it or not, the stream was no message.
+    // Best effort: the outcome is the same if the peer is gone.
     let _ = shared.streams.refuse(&mut stream, error).await;
     StreamEnd::Unreadable
 }

@@ -24,7 +24,8 @@ use crate::swim::{Name, Verdict};
 use crate::transport::{Content, Streams};
 use crate::wire::{PushPull, StreamMessage};
 
-/// A command for the driver. A `Sender` that is dropped unanswered means that the pool has stopped.
+/// A command for the driver. A reply `Sender` dropped without a value means that the pool has
+/// stopped.
 pub(super) enum Command {
     /// Feed an input to the protocol.
     Feed(Input<'static>),
@@ -34,20 +35,21 @@ pub(super) enum Command {
     State {
         /// Whether it is for a join.
         join: bool,
-        /// Whether it shows anything of this node.
+        /// Whether to include this node's state. False for a pre-join inspection.
         offer: bool,
-        /// The content of a stream.
+        /// Receives the encoded stream content.
         reply: Sender<Vec<u8>>,
     },
-    /// Take in the answer to a push/pull that this node began, or reply with the reason against it.
+    /// Merge the response to a push/pull that this node started, or reply with the reason for
+    /// rejecting it.
     Merge(RemoteState, Sender<Result<(), String>>),
-    /// Reply with the answer to a push/pull that a peer began, then take it in.
+    /// Reply with the response to a peer's push/pull, then merge the peer's state.
     Answer(RemoteState, Sender<Vec<u8>>),
-    /// Take in a message of the layer above that came over a stream from this address.
+    /// Handle a serf message that arrived over a stream from this address.
     User(SocketAddr, Content),
     /// As [`super::Pool::leave`].
     Leave(Sender<()>),
-    /// Ask all members something, and reply once no more answers can come.
+    /// Query all members, and reply once no more responses can arrive.
     Query(Query, Sender<Result<QueryAnswers, SerfError>>),
 }
 
@@ -55,14 +57,14 @@ pub(super) enum Command {
 pub(super) struct RemoteState {
     pub(super) from: SocketAddr,
     pub(super) content: Content,
-    /// Nodes that it lists as alive, but that do not answer.
+    /// Nodes that the peer lists as alive but that do not respond.
     pub(super) absent: Vec<String>,
-    /// Whether events from before are of no interest.
+    /// Whether to skip user events from before the join.
     pub(super) ignore_old: bool,
 }
 
 impl RemoteState {
-    /// Decodes the push/pull, with the absent nodes marked as dead.
+    /// Decodes the push/pull and marks the unresponsive nodes as dead.
     pub(super) fn decode(&self) -> Result<PushPull<'_>, String> {
         let message = StreamMessage::decode(&self.content).map_err(|error| error.to_string())?;
         let StreamMessage::PushPull(mut remote) = message else {
@@ -72,7 +74,7 @@ impl RemoteState {
         Ok(remote)
     }
 
-    /// Makes the input that takes in `remote`, which [`RemoteState::decode`] gave.
+    /// Builds the input that merges `remote`, the result of [`RemoteState::decode`].
     pub(super) fn input<'a>(&self, remote: PushPull<'a>) -> Input<'a> {
         Input::Exchanged {
             from: self.from,
@@ -82,12 +84,12 @@ impl RemoteState {
     }
 }
 
-/// All answers to a query of this node.
+/// The responses to a query sent by this node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct QueryAnswers {
-    /// Members that were asked.
+    /// Number of members queried.
     pub(super) members: usize,
-    /// Sender and payload of each answer.
+    /// The sender and payload of each response.
     pub(super) answers: Vec<(Name, Vec<u8>)>,
 }
 
@@ -96,27 +98,27 @@ pub(super) struct Shared {
     /// Whether other members were alive when the agent last stopped.
     pub(super) rejoins: bool,
     pub(super) scope: Scope,
-    /// Where it listens.
+    /// The bound address.
     pub(super) address: SocketAddr,
     /// Name of this node.
     pub(super) name: Name,
     pub(super) admission: Arc<dyn Admission>,
     pub(super) allowed: Vec<Network>,
-    /// Time for all I/O of a stream.
+    /// Timeout for all I/O on one stream.
     pub(super) stream_deadline: Duration,
-    /// As last published.
+    /// The last published member list.
     pub(super) members: ArcSwap<Arc<[Member]>>,
     pub(super) changed: watch::Sender<u64>,
     pub(super) events: broadcast::Sender<UserEvent>,
     pub(super) verdicts: broadcast::Sender<Verdict>,
     pub(super) streams: Streams,
     pub(super) keyring: Arc<ArcSwapOption<Keyring>>,
-    /// Calls of `join` that run at a time; others wait for their turn.
+    /// Limits concurrent calls of `join`. Further calls wait.
     pub(super) joins: Semaphore,
-    /// Streams that the protocol opens at a time; others are not opened.
+    /// Limits the streams that the protocol opens. Further requests are dropped.
     pub(super) outgoing: Arc<Semaphore>,
     pub(super) counts: Counts,
-    /// Fires once the pool is to answer nothing more.
+    /// Cancelled when the pool must stop responding.
     pub(super) closing: CancellationToken,
     pub(super) tasks: Tasks,
     pub(super) commands: mpsc::Sender<Command>,
@@ -125,30 +127,31 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Time since the start: the protocol's clock.
+    /// Returns the time since the pool started, which is the protocol's clock.
     pub(super) fn now(&self) -> Time {
         clock::now().saturating_duration_since(self.started)
     }
 
-    /// The protocol's state, for an instant. A panic elsewhere does not make it useless.
+    /// Locks the protocol state, ignoring poisoning. Hold the guard only briefly.
     pub(super) fn protocol(&self) -> MutexGuard<'_, Serf> {
         self.serf.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has the driver feed an input to the protocol, unless the pool has stopped. Waits while the
-    /// driver's queue is full.
+    /// Sends an input to the protocol through the driver, unless the pool has stopped. Waits while
+    /// the driver's queue is full.
     pub(super) async fn feed(&self, input: Input<'static>) {
         let _ = self.commands.send(Command::Feed(input)).await;
     }
 
-    /// Hands the driver a command and waits for its reply; `None` if the pool stops first.
+    /// Sends a command to the driver and waits for the reply. Returns `None` if the pool stops
+    /// first.
     pub(super) async fn ask<T>(&self, command: impl FnOnce(Sender<T>) -> Command) -> Option<T> {
         let (reply, answer) = oneshot::channel();
         self.commands.send(command(reply)).await.ok()?;
         answer.await.ok()
     }
 
-    /// Runs `future` until it ends or the pool closes.
+    /// Spawns a task that runs `future` until it completes or the pool closes.
     pub(super) fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
         let closing = self.closing.clone();
         self.tasks.spawn(async move {

@@ -1,16 +1,16 @@
-//! Lamport time: which of two things was said first, without clocks that agree.
+//! Lamport clocks, which order messages without synchronized time.
 
 use super::LamportTime;
 
-/// How far ahead a time may be and still be believed. No node misses that many messages; a time
-/// from further off would only wear the clock out.
+/// Maximum amount by which a received time may be ahead. No node misses that many messages, and
+/// accepting a larger jump would only exhaust the clock.
 const AHEAD_MAX: u64 = 1 << 32;
 
-/// The latest time that a node which joins takes over from the pool: all members have it, however
-/// it came about, and a node that stayed behind would neither hear the others nor be heard.
+/// Maximum time that a joining node adopts from the pool. The members already have that time,
+/// however it arose, and a node left behind could neither hear them nor be heard.
 const JOIN_MAX: u64 = 1 << 62;
 
-/// A clock that moves with what is said and heard. Starts at 1.
+/// A Lamport clock. Starts at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Clock(LamportTime);
 
@@ -19,20 +19,20 @@ impl Clock {
         Self(1)
     }
 
-    /// The time of what is said next.
+    /// Returns the time of the next local message.
     pub(super) fn time(self) -> LamportTime {
         self.0
     }
 
-    /// Takes the present time for something to say, and moves on.
+    /// Returns the current time for a local message and advances the clock.
     pub(super) fn take(&mut self) -> LamportTime {
         let time = self.0;
         self.0 = self.0.saturating_add(1);
         time
     }
 
-    /// Moves past a time that another node has used. `false`, and nothing is changed, if it is too
-    /// far ahead to be true.
+    /// Advances past a time seen from another node. Returns `false` and changes nothing if it is
+    /// implausibly far ahead.
     pub(super) fn witness(&mut self, time: LamportTime) -> bool {
         if time > self.0.saturating_add(AHEAD_MAX) {
             return false;
@@ -43,14 +43,14 @@ impl Clock {
         true
     }
 
-    /// Goes on from the time of the pool that this node joins.
+    /// Adopts the time of the pool that this node is joining.
     pub(super) fn join(&mut self, time: LamportTime) {
         if time <= JOIN_MAX {
             self.resume(time);
         }
     }
 
-    /// Goes on from a time that this node itself has kept.
+    /// Resumes from a time that this node persisted.
     pub(super) fn resume(&mut self, time: LamportTime) {
         self.0 = self.0.max(time.saturating_add(1));
     }

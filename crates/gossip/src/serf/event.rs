@@ -1,17 +1,17 @@
-//! User events that were told of late, so that each is told to the agent once only.
+//! Deduplicates recent user events, so that each is delivered to the agent only once.
 
 use super::LamportTime;
 use super::clock::Clock;
 
-/// Events of one time that are told: few say something at once, and each new one is compared with
-/// all of its time.
+/// Maximum number of events per Lamport time. Few members send at once, and each new event is
+/// compared with all others of its time.
 const EVENTS_OF_ONE_TIME_MAX: usize = 1_024;
 
-/// Points in time that are remembered; what is older is dropped unread.
+/// Number of Lamport times retained. Older events are dropped undelivered.
 const SLOTS: u64 = 512;
-/// Octets of events that are remembered at most.
+/// Maximum total size of the retained events.
 const OCTETS_MAX: usize = 4 << 20;
-/// Octets that an event takes besides name and payload, about.
+/// Approximate bytes per event in addition to its name and payload.
 const OVERHEAD: usize = 64;
 
 /// The events of one Lamport time.
@@ -21,12 +21,12 @@ pub(super) struct Slot {
     pub(super) events: Vec<(Box<str>, Box<[u8]>)>,
 }
 
-/// The events of the last 512 points in time.
+/// The events of the last 512 Lamport times.
 #[derive(Debug)]
 pub(super) struct Events {
-    /// Ascending in time, none older than [`SLOTS`].
+    /// Sorted by time, and no older than [`SLOTS`].
     slots: std::collections::VecDeque<Slot>,
-    /// What is older than this is of no interest.
+    /// Events before this time are ignored.
     minimum: LamportTime,
     octets: usize,
 }
@@ -40,12 +40,13 @@ impl Events {
         }
     }
 
-    /// From now on nothing older than `time` is of interest.
+    /// Ignores all events before `time` from now on.
     pub(super) fn ignore_before(&mut self, time: LamportTime) {
         self.minimum = self.minimum.max(time);
     }
 
-    /// Takes an event that `clock` has witnessed: whether it is to be told.
+    /// Records an event that `clock` has witnessed. Returns whether it is new and should be
+    /// delivered.
     pub(super) fn take(
         &mut self,
         clock: Clock,
@@ -84,13 +85,13 @@ impl Events {
         true
     }
 
-    /// Everything that is remembered, in order.
+    /// Iterates over the retained slots in time order.
     pub(super) fn slots(&self) -> impl ExactSizeIterator<Item = &Slot> {
         self.slots.iter()
     }
 
-    /// Where there is too much, the oldest is forgotten, and with it everything from before: else
-    /// it would be told again.
+    /// Evicts the oldest slots while over the size limit. Also raises the minimum time, or an
+    /// evicted event could be delivered again.
     fn shrink(&mut self) {
         while self.octets > OCTETS_MAX {
             let Some(oldest) = self.slots.front() else {

@@ -1,13 +1,13 @@
-//! Names of former members, as far as this node has heard of them.
+//! The names of former members that this node knows about.
 
 use std::collections::HashSet;
 
-/// Names without regard to ASCII case.
+/// A bounded set of names that ignores ASCII case.
 #[derive(Debug, Default)]
 pub(super) struct Former(HashSet<String>);
 
 impl Former {
-    /// Notes a name. Where there are `limit` already, any other one makes room.
+    /// Adds a name. If there are already `limit` names, evicts an arbitrary one.
     pub(super) fn note(&mut self, name: &str, limit: usize) {
         if self.0.len() >= limit
             && let Some(other) = self.0.iter().next().cloned()

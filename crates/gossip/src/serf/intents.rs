@@ -1,5 +1,5 @@
-//! Intents about nodes that are not members yet: they are kept for a while, since an intent may
-//! travel faster than the news of the node.
+//! Buffers intents about nodes that are not members yet, because an intent can arrive before the
+//! node's alive message.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,20 +8,20 @@ use super::LamportTime;
 use crate::actions::Time;
 use crate::swim::Name;
 
-/// Time for which an intent is kept.
+/// How long an intent is buffered.
 const KEPT: Duration = Duration::from_secs(5 * 60);
-/// Intents that are kept, for each member, and in any case.
+/// The buffer's capacity per member.
 const EACH_MEMBER: usize = 4;
 const LEAST: usize = 1_024;
 
-/// A node's intent to join or to leave. Of two at one time, leaving wins.
+/// A node's intent to join or leave. At equal Lamport times, leaving wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Intent {
     Join,
     Leave,
 }
 
-/// Bounds a table whose names peers choose, in a pool of `members`.
+/// Returns the capacity of a table keyed by peer-supplied names, for a pool of `members`.
 pub(super) fn capacity(members: usize) -> usize {
     members.saturating_mul(EACH_MEMBER).max(LEAST)
 }
@@ -34,7 +34,8 @@ pub(super) struct Intents {
 }
 
 impl Intents {
-    /// Keeps an intent: whether it is newer than what was kept. The oldest makes room.
+    /// Buffers an intent and returns whether it is newer than the previous one. Evicts the oldest
+    /// entry when full.
     pub(super) fn keep(
         &mut self,
         node: &str,
@@ -58,13 +59,13 @@ impl Intents {
         true
     }
 
-    /// Takes out what is kept about a node that is a member now.
+    /// Removes and returns the unexpired intent of a node that has become a member.
     pub(super) fn take(&mut self, node: &str, now: Time) -> Option<(LamportTime, Intent)> {
         let (time, intent, kept) = self.remove(node)?;
         (now.saturating_sub(kept) <= KEPT).then_some((time, intent))
     }
 
-    /// Forgets what is too old.
+    /// Removes expired intents.
     pub(super) fn expire(&mut self, now: Time) {
         while let Some((kept, _)) = self.ages.first()
             && now.saturating_sub(*kept) > KEPT

@@ -6,7 +6,7 @@ use super::members::Record;
 use super::message::{MessageError, body_of};
 use super::{KeyAnswer, KeyOperation, Query, meta};
 
-/// Asks only for an acknowledgement.
+/// Requests only an acknowledgement.
 pub(super) const PING: &str = "_serf_ping";
 /// Asks for the address of a node whose name is in conflict.
 pub(super) const CONFLICT: &str = "_serf_conflict";
@@ -15,12 +15,12 @@ const USE: &str = "_serf_use-key";
 const REMOVE: &str = "_serf_remove-key";
 const LIST: &str = "_serf_list-keys";
 
-/// Type octets of payloads.
+/// The type bytes of payloads.
 const CONFLICT_ANSWER: u8 = 6;
 const KEY_REQUEST: u8 = 7;
 const KEY_ANSWER: u8 = 8;
 
-/// The payload of an answer to a key query is none.
+/// The response to a keyring query is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("answer to a key query is malformed: {0}")]
 pub struct KeyAnswerError(MessageError);
@@ -32,8 +32,8 @@ impl<E: Into<MessageError>> From<E> for KeyAnswerError {
 }
 
 impl Query {
-    /// The query that has every member do something with its keys; without acknowledgements, with
-    /// the default time for answers. Payloads of answers are read by [`KeyAnswer::decode`].
+    /// Builds the query that runs a keyring operation on every member, with no acknowledgements and
+    /// the default timeout. Decode the responses with [`KeyAnswer::decode`].
     pub fn keys(operation: &KeyOperation, relay_factor: u8) -> Self {
         let (name, key): (_, &[u8]) = match operation {
             KeyOperation::Install(key) => (INSTALL, key),
@@ -59,7 +59,7 @@ impl Query {
 /// Decodes the operation of a key query; `None` for another query.
 ///
 /// # Errors
-/// It is a key query without a key request.
+/// It is a keyring query, but the payload is not a key request.
 pub(super) fn key_operation(
     name: &str,
     payload: &[u8],
@@ -77,7 +77,7 @@ pub(super) fn key_operation(
     }))
 }
 
-/// Encodes the answer to a conflict query: the member, or nil if it is unknown.
+/// Encodes the response to a conflict query: the member, or nil if it is unknown.
 pub(super) fn conflict_answer(record: Option<&Record>) -> Vec<u8> {
     let mut payload = vec![CONFLICT_ANSWER];
     let mut writer = Writer::old(&mut payload);
@@ -103,10 +103,10 @@ pub(super) fn conflict_answer(record: Option<&Record>) -> Vec<u8> {
 }
 
 impl KeyAnswer {
-    /// Reads the payload of an answer to a query of [`Query::keys`].
+    /// Decodes a response to a query built by [`Query::keys`].
     ///
     /// # Errors
-    /// It is none.
+    /// The payload is malformed.
     pub fn decode(payload: &[u8]) -> Result<Self, KeyAnswerError> {
         let mut reader = body_of(payload, KEY_ANSWER)?;
         read_map!(reader {
@@ -123,7 +123,7 @@ impl KeyAnswer {
         })
     }
 
-    /// The payload that tells it.
+    /// Encodes the response payload.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut payload = vec![KEY_ANSWER];
         let mut writer = Writer::old(&mut payload);
@@ -138,8 +138,8 @@ impl KeyAnswer {
         payload
     }
 
-    /// The payload, with as many of the keys as fit `octets_max`. An answer that had to be cut
-    /// says so.
+    /// Encodes the response with as many keys as fit the byte limit. A truncated response says so
+    /// in its message.
     pub(super) fn encode_within(mut self, octets_max: usize) -> Vec<u8> {
         let keys = self.keys.len();
         let mut payload = self.encode();

@@ -1,4 +1,4 @@
-//! State and timers of the layer above the membership protocol.
+//! The state and timers of the serf layer.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,27 +21,27 @@ use crate::admission::{Admission, Candidate, Refusal};
 use crate::coordinate::{self, Locator};
 use crate::swim::{self, Broadcasts, Delegate, Event, Name, Node, Room, State};
 
-/// How far this node's leave is.
+/// The progress of this node's leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Leave {
-    /// It stays.
+    /// The node is not leaving.
     No,
-    /// The intent is being told, until then at the latest.
+    /// The leave intent is being broadcast, until this deadline at the latest.
     Telling(Time),
-    /// The departure is being told, until then at the latest.
+    /// The SWIM departure is being broadcast, until this deadline at the latest.
     Departing(Time),
-    /// Both get around, until then.
+    /// Waiting until this time for both messages to propagate.
     Settling(Time),
-    /// It has gone.
+    /// The node has left.
     Done,
 }
 
-/// All state above [`swim::Swim`].
+/// All serf state, which sits on top of [`swim::Swim`].
 pub(super) struct Layer {
     pub(super) config: Config,
     pub(super) name: Name,
     pub(super) gossip_interval: Duration,
-    /// Octets that a broadcast may have to fit a packet at all.
+    /// Size in bytes of the largest broadcast that fits in a packet.
     pub(super) broadcast_octets_max: usize,
     admission: Arc<dyn Admission>,
     pub(super) random: StdRng,
@@ -55,28 +55,28 @@ pub(super) struct Layer {
     pub(super) heard: RecentQueries,
     pub(super) pending: InboundQueries,
     pub(super) asked: OwnQueries,
-    /// The own intent is filed under this node's name: only the newest counts.
+    /// The local intent is keyed by this node's name, so that a newer one replaces it.
     pub(super) intent_queue: Broadcasts,
     pub(super) event_queue: Broadcasts,
     pub(super) query_queue: Broadcasts,
     pub(super) locator: Locator,
-    /// When a conflict about each name was last told.
+    /// Rate-limits conflict notices per name.
     conflicts: OncePerMinute,
-    /// Whether events of the exchange that is being taken in are of no interest.
+    /// Whether to skip the user events of the push/pull being merged.
     pub(super) ignore_old: bool,
     pub(super) leave: Leave,
-    /// Whether a join intent of this node was told since its start.
+    /// Whether this node has broadcast a join intent since it started.
     pub(super) declared: bool,
-    /// Members that were forgotten here, and are to be forgotten below.
+    /// Members removed here that SWIM still has to forget.
     pub(super) forgotten: Vec<Name>,
-    /// Members whose id another one has now.
+    /// Members whose node ID another member now has. SWIM still has to challenge them.
     pub(super) challenged: Vec<Name>,
-    /// The newest event and query that were heard.
+    /// The Lamport time of the newest event seen, and below of the newest query.
     pub(super) newest_event: LamportTime,
     pub(super) newest_query: LamportTime,
-    /// What a snapshot has been told of the three clocks.
+    /// The times of the three clocks last sent to the snapshot.
     kept: [LamportTime; 3],
-    /// When a log line about what others say of this node may be written again.
+    /// Suppresses log lines about peers' claims regarding this node until this time.
     pub(super) quiet_until: Time,
     pub(super) reap_due: Time,
     pub(super) reconnect_due: Time,
@@ -97,7 +97,7 @@ impl Layer {
             clock.resume(time);
             clock
         };
-        // What was heard before the restart is not told again; 0 is a fresh start.
+        // Do not redeliver anything seen before the restart. 0 means a fresh start.
         let minimum = |time: LamportTime| if time == 0 { 0 } else { time.saturating_add(1) };
         let mut random = StdRng::seed_from_u64(seed);
         let mut former = Former::default();
@@ -148,12 +148,12 @@ impl Layer {
         self.leave != Leave::No
     }
 
-    /// Refuses an input once this node leaves.
+    /// Fails once this node has started to leave.
     pub(super) fn ensure_staying(&self) -> Result<(), SerfError> {
         (!self.is_leaving()).then_some(()).ok_or(SerfError::Leaving)
     }
 
-    /// When [`Layer::tick`] has something to do next.
+    /// Returns when [`Layer::tick`] next has work to do.
     pub(super) fn deadline(&self) -> Time {
         let leave = match self.leave {
             Leave::Telling(until) | Leave::Departing(until) | Leave::Settling(until) => Some(until),
@@ -165,7 +165,7 @@ impl Layer {
             .fold(self.reap_due.min(self.reconnect_due), Time::min)
     }
 
-    /// Does what is due.
+    /// Runs the timers that are due.
     pub(super) fn tick(&mut self, now: Time, actions: &mut Actions) {
         while let Some(query) = self.asked.take_over(now) {
             actions.notices.push(Notice::QueryOver(query));
@@ -183,7 +183,7 @@ impl Layer {
         }
     }
 
-    /// Keeps the queues short, and says what a snapshot is to keep.
+    /// Trims the broadcast queues and emits snapshot records for the clocks that advanced.
     pub(super) fn settle(&mut self, actions: &mut Actions) {
         let depth = (self.members.len() * 2).max(self.config.queue_depth_min);
         self.intent_queue.prune(depth);
@@ -203,14 +203,14 @@ impl Layer {
         }
     }
 
-    /// Has a snapshot keep something; nothing any more once this node leaves.
+    /// Emits a snapshot record, unless this node is leaving.
     pub(super) fn remember(&self, memory: Memory, actions: &mut Actions) {
         if !self.is_leaving() {
             actions.notices.push(Notice::Remember(memory));
         }
     }
 
-    /// Random members that `suits`, at most `count`.
+    /// Picks up to `count` random members that satisfy the predicate.
     pub(super) fn draw(
         &mut self,
         count: usize,
@@ -228,21 +228,22 @@ impl Layer {
         drawn
     }
 
-    /// Begins the leave of this node.
+    /// Starts this node's graceful leave.
     pub(super) fn begin_leave(
         &mut self,
         now: Time,
         actions: &mut Actions,
     ) -> Result<(), SerfError> {
         self.ensure_staying()?;
+        // Persist before changing the state: no records are emitted once the node is leaving.
         self.remember(Memory::Leave, actions);
         self.leave = Leave::Telling(now + self.config.broadcast_timeout);
         self.declare_leave(now);
         Ok(())
     }
 
-    /// Ends this node's part without a word: what it says under its name would be taken for a leave of
-    /// the one that has it.
+    /// Leaves without a broadcast. Another node holds this name, and peers would think that it was
+    /// the one leaving.
     pub(super) fn leave_silently(&mut self, actions: &mut Actions) -> Result<(), SerfError> {
         self.ensure_staying()?;
         self.remember(Memory::Leave, actions);
@@ -251,8 +252,7 @@ impl Layer {
         Ok(())
     }
 
-    /// Whether the departure is to follow: the intent was sent as often as it will be, or has
-    /// taken too long.
+    /// Whether the departure can start: the intent has used up its retransmits, or has timed out.
     pub(super) fn is_intent_told(&self, now: Time) -> bool {
         match self.leave {
             Leave::Telling(until) => until <= now || !self.intent_queue.contains(&self.name),
@@ -260,12 +260,12 @@ impl Layer {
         }
     }
 
-    /// The departure is told from now on.
+    /// Enters the departure phase.
     pub(super) fn begin_departure(&mut self, now: Time) {
         self.leave = Leave::Departing(now + self.config.broadcast_timeout);
     }
 
-    /// Goes through the rest of the leave, as far as it is time.
+    /// Runs the remaining steps of the leave that are due.
     pub(super) fn advance_departure(&mut self, now: Time, actions: &mut Actions) {
         if matches!(self.leave, Leave::Departing(until) if until <= now) {
             self.departed(now);
@@ -282,7 +282,7 @@ impl Layer {
 
     fn departed(&mut self, now: Time) {
         if matches!(self.leave, Leave::Departing(_)) {
-            // The delay lets others pass the news on. A node that is alone has told nobody.
+            // The delay lets peers pass the news on. A node without peers need not wait.
             let has_listeners = self.members.iter().any(|record| {
                 record.name != self.name
                     && matches!(record.status, MemberStatus::Alive | MemberStatus::Leaving)
@@ -295,7 +295,7 @@ impl Layer {
 
 impl Delegate for Layer {
     fn may_enter(&mut self, node: &Node, state: State) -> Result<(), Refusal> {
-        // What others say of this node is for the protocol below to refute.
+        // Claims about this node must reach SWIM, which refutes them.
         if node.name == self.name {
             return Ok(());
         }
@@ -317,7 +317,7 @@ impl Delegate for Layer {
     }
 
     fn may_merge(&mut self, nodes: &[(Node, State)]) -> Result<(), Refusal> {
-        // Whose tags cannot be read is kept out alone, as soon as it is to enter.
+        // A node with malformed tags does not fail the merge. It is rejected individually later.
         let tags: Vec<_> = (nodes.iter())
             .map(|(node, _)| meta::decode(&node.meta).unwrap_or_default())
             .collect();
@@ -397,7 +397,7 @@ impl Delegate for Layer {
 
 impl Layer {
     fn round_trip(&mut self, node: &Node, time: Duration, payload: &[u8]) {
-        // Only members are measured, so that there are no more coordinates than members.
+        // Only measure members, which bounds the number of stored coordinates.
         let member = self.members.get(&node.name);
         if member.is_none_or(|record| record.status == MemberStatus::None) || payload.is_empty() {
             return;

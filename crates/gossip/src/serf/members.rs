@@ -1,4 +1,4 @@
-//! The members of the pool and their statuses: what an intent, a join or a death makes of each.
+//! The serf member table, and the status transitions caused by intents, joins and failures.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -18,28 +18,29 @@ pub(super) struct Record {
     pub(super) name: Name,
     pub(super) address: SocketAddr,
     pub(super) tags: Arc<Tags>,
-    /// The tags as they came, to see at once whether others come.
+    /// The encoded tags, retained to detect changes cheaply.
     meta: Arc<[u8]>,
     pub(super) versions: Versions,
     pub(super) status: MemberStatus,
-    /// When the newest intent was said that the status stands on; 0 before any.
+    /// Lamport time of the latest intent applied to the status, or 0 if there was none.
     pub(super) status_time: LamportTime,
-    /// When it failed or left.
+    /// When the member failed or left.
     pub(super) gone: Time,
-    /// For how long it had been failed at `gone`, which cannot lie before this agent's start.
+    /// How long the member had already been failed at `gone`, which cannot predate this agent's
+    /// start.
     pub(super) failed_before: Duration,
 }
 
 /// The effect of a leave intent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LeaveEffect {
-    /// It is older than what is known.
+    /// The intent is older than the known status.
     Stale,
-    /// Nothing but its time is new.
+    /// Only the status time changed.
     Noted,
-    /// The member is leaving from now on.
+    /// The member is now leaving.
     Leaving,
-    /// The member had failed; now it has left.
+    /// The member had failed and is now marked as left.
     Left,
 }
 
@@ -58,13 +59,13 @@ impl Record {
         }
     }
 
-    /// The node id that it tells, if any.
+    /// Returns the node ID from the member's tags, if any.
     fn id(&self) -> Option<&str> {
         let id = self.tags.get("id").map(String::as_str);
         id.filter(|id| !id.is_empty())
     }
 
-    /// Takes a leave intent that was said at `time`.
+    /// Applies a leave intent with the Lamport time `time`.
     pub(super) fn leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
         if time == self.status_time {
             return LeaveEffect::Stale;
@@ -72,9 +73,9 @@ impl Record {
         self.merge_leave(time, now)
     }
 
-    /// Takes a leave that a push/pull tells of. It carries the time of the status, not that of the
-    /// intent, so that an equal time counts. Where peers add one to it for that reason, two of
-    /// them push each other's times up for ever; taken as it is, every order gives one result.
+    /// Applies a leave reported by a push/pull. It carries the time of the status, not of the
+    /// intent, so an equal time counts. Peers that add one for this reason push each other's times
+    /// up forever. Using the time unchanged makes the result independent of order.
     pub(super) fn merge_leave(&mut self, time: LamportTime, now: Time) -> LeaveEffect {
         if time < self.status_time {
             return LeaveEffect::Stale;
@@ -94,7 +95,7 @@ impl Record {
         }
     }
 
-    /// Takes a join intent that was said at `time`: whether it is news.
+    /// Applies a join intent with the Lamport time `time`. Returns whether it was new.
     pub(super) fn join(&mut self, time: LamportTime) -> bool {
         if time <= self.status_time {
             return false;
@@ -106,7 +107,7 @@ impl Record {
         true
     }
 
-    /// Answers no more: what it is from now on, if that is something else.
+    /// Records that SWIM declared the member dead. Returns the new status, if it changed.
     pub(super) fn die(&mut self, now: Time) -> Option<MemberStatus> {
         self.status = match self.status {
             MemberStatus::Leaving => MemberStatus::Left,
@@ -117,7 +118,7 @@ impl Record {
         Some(self.status)
     }
 
-    /// The member as the rest of the agent knows it.
+    /// Converts the record to the public member type.
     pub(super) fn member(&self) -> Member {
         Member {
             name: self.name.as_ref().to_owned(),
@@ -130,19 +131,20 @@ impl Record {
     }
 }
 
-/// All members, in the order of their names.
+/// All members, sorted by name.
 #[derive(Debug, Default)]
 pub(super) struct Members {
     records: BTreeMap<Name, Record>,
-    /// How many members are at each address.
+    /// Number of members at each address.
     addresses: HashMap<SocketAddr, u32>,
-    /// The member that joined last with each node id.
+    /// The member that most recently joined with each node ID.
     ids: HashMap<String, Name>,
-    /// Leaving members that are to be forgotten, and when; each waits equally long.
+    /// Leaving members to remove, with their due times. All wait equally long, so the queue is
+    /// sorted.
     prunes: VecDeque<(Time, Name)>,
-    /// Members at most, the gone ones too.
+    /// Maximum number of members, including failed and left ones.
     limit: usize,
-    /// Grows with every change of what members are.
+    /// Incremented on every visible change to the members.
     version: u64,
 }
 
@@ -168,30 +170,30 @@ impl Members {
         self.records.get(name)
     }
 
-    /// Takes a leave intent about a member.
+    /// Applies a leave intent to a member.
     pub(super) fn leave(&mut self, name: &str, time: LamportTime, now: Time) -> LeaveEffect {
         self.change(name, |record| record.leave(time, now))
             .unwrap_or(LeaveEffect::Stale)
     }
 
-    /// Takes a leave of a member that a push/pull tells of.
+    /// Applies a leave reported by a push/pull to a member.
     pub(super) fn merge_leave(&mut self, name: &str, time: LamportTime, now: Time) -> LeaveEffect {
         self.change(name, |record| record.merge_leave(time, now))
             .unwrap_or(LeaveEffect::Stale)
     }
 
-    /// Takes a join intent about a member: whether it is news.
+    /// Applies a join intent to a member. Returns whether it was new.
     pub(super) fn join(&mut self, name: &str, time: LamportTime) -> bool {
         self.change(name, |record| record.join(time))
             .unwrap_or(false)
     }
 
-    /// A member answers no more: what it is from now on, if that is something else.
+    /// Records that SWIM declared a member dead. Returns the new status, if it changed.
     pub(super) fn die(&mut self, name: &str, now: Time) -> Option<MemberStatus> {
         self.change(name, |record| record.die(now)).flatten()
     }
 
-    /// A member is alive again, whatever it was.
+    /// Marks a member as alive, whatever its status was.
     pub(super) fn revive(&mut self, name: &str) {
         self.change(name, |record| {
             record.status = MemberStatus::Alive;
@@ -216,13 +218,13 @@ impl Members {
         self.iter().filter(|record| record.status == status).count()
     }
 
-    /// Whether a member is at that address.
+    /// Whether any member has this address.
     pub(super) fn is_address(&self, address: SocketAddr) -> bool {
         self.addresses.contains_key(&address)
     }
 
-    /// Adds a member that is alive. Where there are too many, the one that is gone for the longest
-    /// time makes room; it is returned.
+    /// Adds a live member. If the table is full, evicts and returns the member that has been gone
+    /// longest.
     pub(super) fn create(&mut self, node: &Node) -> Option<Record> {
         let displaced = (self.records.len() >= self.limit)
             .then(|| self.longest_gone())
@@ -251,7 +253,7 @@ impl Members {
         (there && before != *name).then_some(before)
     }
 
-    /// Takes over what a known node says of itself: whether any of it is new.
+    /// Updates a known member's address, tags and versions. Returns whether anything changed.
     pub(super) fn describe(&mut self, node: &Node) -> bool {
         let Some(record) = self.records.get_mut(&node.name) else {
             return false;
@@ -276,7 +278,7 @@ impl Members {
         true
     }
 
-    /// The tags of `node` if they are those that are known already.
+    /// Returns the already decoded tags of `node`, if its meta is unchanged.
     pub(super) fn known_tags(&self, node: &Node) -> Option<&Tags> {
         self.records
             .get(&node.name)
@@ -294,20 +296,20 @@ impl Members {
         Some(record)
     }
 
-    /// Has a leaving member forgotten at `due`, once it has had time to go.
+    /// Schedules a leaving member for removal at `due`, after it has had time to leave.
     pub(super) fn prune_at(&mut self, due: Time, name: &Name) {
         if self.prunes.iter().all(|(_, pruned)| pruned != name) {
             self.prunes.push_back((due, name.clone()));
         }
     }
 
-    /// When the next leaving member is to be forgotten.
+    /// Returns when the next scheduled removal is due.
     pub(super) fn next_prune(&self) -> Option<Time> {
         self.prunes.front().map(|(due, _)| *due)
     }
 
-    /// A member that is to be forgotten by now. One that has come back stays, also if it has failed
-    /// since: it was not that one that was declared to have left.
+    /// Pops the next member whose removal is due. A member that has rejoined is skipped even if it
+    /// has failed since, because the forced leave applied to its earlier session.
     pub(super) fn take_prune(&mut self, now: Time) -> Option<Name> {
         while self.next_prune().is_some_and(|due| due <= now) {
             let (_, name) = self.prunes.pop_front()?;
@@ -338,7 +340,7 @@ impl Members {
     }
 }
 
-/// Forgets that a member has its node id.
+/// Removes the member's entry from the node ID index.
 fn leave_id(ids: &mut HashMap<String, Name>, record: &Record) {
     if let Some(id) = record.id()
         && ids.get(id) == Some(&record.name)

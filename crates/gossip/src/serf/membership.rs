@@ -14,14 +14,14 @@ use crate::actions::{Actions, Request, Time};
 use crate::swim::{Name, Node};
 use crate::wire::is_name;
 
-/// Time between two log lines about what others say of this node, however often they do.
+/// Minimum interval between log lines about peers' claims regarding this node.
 const QUIET: Duration = Duration::from_secs(60);
 
-/// Names of former members that are remembered.
+/// Maximum number of former member names retained.
 const FORMER_MAX: usize = 65_536;
 
 impl Layer {
-    /// A node came alive.
+    /// Handles a node that SWIM reports as alive.
     pub(super) fn joined(&mut self, now: Time, node: &Node, actions: &mut Actions) {
         if node.name == self.name {
             return;
@@ -33,6 +33,7 @@ impl Layer {
             if let Some(displaced) = self.members.create(node) {
                 self.erased(&displaced, actions);
             }
+            // An intent may have arrived before the node's alive message.
             match self.intents.take(&node.name, now) {
                 Some((time, Intent::Join)) => {
                     self.members.join(&node.name, time);
@@ -48,7 +49,8 @@ impl Layer {
         self.remember(Memory::Alive(node.name.clone(), node.address), actions);
     }
 
-    /// A node died or left. That it left is known from its intent, which comes before.
+    /// Handles a node that SWIM reports as dead or left. Only a preceding leave intent
+    /// distinguishes the two.
     pub(super) fn died(&mut self, now: Time, node: &Node, actions: &mut Actions) {
         if node.name == self.name {
             return;
@@ -62,7 +64,7 @@ impl Layer {
         self.remember(Memory::NotAlive(node.name.clone()), actions);
     }
 
-    /// A node says something else of itself, or is somewhere else.
+    /// Handles a change of a node's tags or address.
     pub(super) fn updated(&mut self, node: &Node, actions: &mut Actions) {
         let before = self.members.get(&node.name).map(|record| record.address);
         if !self.members.describe(node) {
@@ -74,7 +76,7 @@ impl Layer {
         }
     }
 
-    /// Takes a leave intent: whether it is to be passed on.
+    /// Handles a leave intent. Returns whether to rebroadcast it.
     pub(super) fn leave_intent(
         &mut self,
         now: Time,
@@ -90,6 +92,7 @@ impl Layer {
             return kept.keep(leave.node, Intent::Leave, leave.time, now, members);
         };
         let own = record.name == self.name;
+        // Refute a leave about this node with a newer join intent.
         if own && leave.time > record.status_time && self.leave == Leave::No {
             if self.quiet_until <= now {
                 self.quiet_until = now + QUIET;
@@ -106,7 +109,7 @@ impl Layer {
         effect != LeaveEffect::Stale
     }
 
-    /// Takes a join intent: whether it is to be passed on.
+    /// Handles a join intent. Returns whether to rebroadcast it.
     pub(super) fn join_intent(&mut self, now: Time, join: message::Join<'_>) -> bool {
         if !self.clock.witness(join.time) {
             return false;
@@ -119,7 +122,7 @@ impl Layer {
         kept.keep(join.node, Intent::Join, join.time, now, members)
     }
 
-    /// Takes what the other side of a push/pull knows. Nothing of it is passed on.
+    /// Merges the serf state of a push/pull. Nothing from it is rebroadcast.
     pub(super) fn merge(
         &mut self,
         now: Time,
@@ -127,7 +130,7 @@ impl Layer {
         state: &State<'_>,
         actions: &mut Actions,
     ) {
-        // The others' clocks show the time of what is said next.
+        // A peer's clock holds the time of its next message, which is one past the last time used.
         let joins = join && self.is_unsaid();
         for (clock, next) in [
             (&mut self.clock, state.time),
@@ -194,11 +197,11 @@ impl Layer {
         self.left(name, effect, actions);
     }
 
-    /// Announces this node's join again if a peer may hold a later leave of its name. `clock` is the
-    /// peer's clock, and `listed` the status time that it has for this node.
+    /// Announces this node's join again if a peer may hold a later leave for its name. `clock` is
+    /// the peer's clock, and `listed` is the status time that the peer has for this node.
     ///
-    /// The first join may have been with a node that is new itself, or with this very node, and so
-    /// be dated before a leave that the rest of the pool remembers.
+    /// The first join may have been with another new node, or with this node itself, so it may
+    /// predate a leave that the rest of the pool remembers.
     fn renew_join(&mut self, clock: LamportTime, listed: Option<LamportTime>) {
         // A peer does not list a member that it holds as leaving, so only its clock bounds that leave.
         let latest = listed.unwrap_or(clock.saturating_sub(1));
@@ -210,14 +213,14 @@ impl Layer {
         }
     }
 
-    /// Moves the clock past a leave of this node that others know of. A peer that learned of it by
-    /// a push/pull counts it as one later than it was said: a join at that time would lose to it,
-    /// and this node stay `leaving` there for good.
+    /// Advances the clock past a leave of this node that peers know about. A peer that learned of
+    /// it by push/pull adds one to its time. A join at that time would lose, and this node would
+    /// stay `leaving` there forever.
     fn heard_of_own_leave(&mut self, time: LamportTime) {
         self.clock.witness(time.saturating_add(1));
     }
 
-    /// Tells all that this node has come, or is there after all.
+    /// Broadcasts a join intent for this node, to announce it or to refute a leave.
     pub(super) fn declare_join(&mut self) {
         self.declared = true;
         let time = self.clock.take();
@@ -227,7 +230,7 @@ impl Layer {
         self.spread(Some(name.clone()), &Message::Join(join));
     }
 
-    /// Tells all that this node goes.
+    /// Broadcasts a leave intent for this node.
     pub(super) fn declare_leave(&mut self, now: Time) {
         let time = self.clock.take();
         let name = self.name.clone();
@@ -240,12 +243,12 @@ impl Layer {
         self.spread(Some(name.clone()), &Message::Leave(leave));
     }
 
-    /// Whether this node has not told since its start that it has come.
+    /// Whether this node has yet to broadcast its first join intent, and is not leaving.
     pub(super) fn is_unsaid(&self) -> bool {
         !self.declared && !self.is_leaving()
     }
 
-    /// Declares that another has left.
+    /// Applies and broadcasts a leave intent on behalf of another member.
     pub(super) fn force_leave(
         &mut self,
         now: Time,
@@ -265,7 +268,7 @@ impl Layer {
         Ok(())
     }
 
-    /// Forgets members that have been gone for long enough.
+    /// Removes members that have been failed or left for longer than their timeout.
     pub(super) fn reap(&mut self, now: Time, actions: &mut Actions) {
         self.intents.expire(now);
         let limit = self.config.reconnect_timeout;
@@ -290,8 +293,8 @@ impl Layer {
         }
     }
 
-    /// Now and then tries to reach a failed member: all members together about as often as one
-    /// alone would, if they are many.
+    /// Tries to reconnect to a random failed member, with a probability of failed over alive
+    /// members. The pool's total rate of attempts thus does not grow with its size.
     pub(super) fn reconnect(&mut self, actions: &mut Actions) {
         use rand::RngExt;
 
@@ -309,7 +312,7 @@ impl Layer {
         }
     }
 
-    /// Forgets a member, here and below.
+    /// Removes a member from serf and from SWIM.
     pub(super) fn erase(&mut self, name: &str, actions: &mut Actions) {
         if let Some(record) = self.members.remove(name) {
             self.erased(&record, actions);

@@ -1,5 +1,6 @@
-//! The messages of this layer as octets: a type octet, then a map with sorted keys, in the old
-//! dialect. Read in any order and either dialect, borrowed, unknown keys left out.
+//! The wire format of serf messages: a type byte, then a map with sorted keys in the old msgpack
+//! dialect. Decoding borrows from the input, accepts any key order and either dialect, and skips
+//! unknown keys.
 
 use std::net::SocketAddr;
 
@@ -8,28 +9,28 @@ use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
 use super::LamportTime;
 use crate::wire::{self, is_name};
 
-/// Type octet that memberlist puts before every message of this layer.
+/// The memberlist type byte that precedes every serf message.
 pub(super) const USER: u8 = 8;
 const LEAVE: u8 = 0;
 const JOIN: u8 = 1;
-/// Type octet before the state of a push/pull.
+/// The type byte of the serf state in a push/pull.
 pub(super) const STATE: u8 = 2;
 const EVENT: u8 = 3;
 const QUERY: u8 = 4;
 const ANSWER: u8 = 5;
 const RELAY: u8 = 9;
 
-/// Octets of a message that is taken in at most; nothing that fits a packet comes near it.
+/// Maximum size of a received message, far above anything that fits in a packet.
 const OCTETS_MAX: usize = 9 * 1_024;
 
-/// Flag of a query: each is to acknowledge at once.
+/// Query flag: every recipient acknowledges immediately.
 pub(super) const FLAG_ACKNOWLEDGE: u32 = 1;
-/// Flag of a query: it is not to be passed on.
+/// Query flag: do not rebroadcast.
 pub(super) const FLAG_NO_BROADCAST: u32 = 2;
-/// Flag of an answer: it acknowledges only.
+/// Response flag: this is only an acknowledgement.
 const FLAG_ACKNOWLEDGEMENT: u32 = 1;
 
-/// Octets are no message of this layer; they have no effect.
+/// The bytes are not a valid serf message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum MessageError {
     #[error("message is empty")]
@@ -44,7 +45,7 @@ pub(super) enum MessageError {
     Field(&'static str),
 }
 
-/// One message, borrowed from its octets.
+/// A serf message that borrows from its encoded bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Message<'a> {
     Leave(Leave<'a>),
@@ -55,7 +56,7 @@ pub(super) enum Message<'a> {
     Relay(Relay<'a>),
 }
 
-/// A node goes, or is declared gone by another.
+/// A leave intent, sent by the node itself or forced by another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Leave<'a> {
     pub(super) time: LamportTime,
@@ -63,14 +64,14 @@ pub(super) struct Leave<'a> {
     pub(super) prune: bool,
 }
 
-/// A node has come, or says that it is there after all.
+/// A join intent: the node has joined, or refutes a leave.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Join<'a> {
     pub(super) time: LamportTime,
     pub(super) node: &'a str,
 }
 
-/// Something that is told to all.
+/// A user event, broadcast to all members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Event<'a> {
     pub(super) time: LamportTime,
@@ -79,16 +80,16 @@ pub(super) struct Event<'a> {
     pub(super) coalesce: bool,
 }
 
-/// Something that is asked of all.
+/// A query, broadcast to all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Query<'a> {
     pub(super) time: LamportTime,
     pub(super) id: u32,
-    /// Where answers go to.
+    /// The address to send responses to.
     pub(super) address: SocketAddr,
-    /// Name of the sender; empty if an old peer does not say.
+    /// The sender's name. Old peers leave it empty.
     pub(super) source: &'a str,
-    /// Each with its type octet, never empty.
+    /// Encoded filters. Each starts with its type byte, so none is empty.
     pub(super) filters: Vec<&'a [u8]>,
     pub(super) flags: u32,
     pub(super) relay_factor: u8,
@@ -97,29 +98,29 @@ pub(super) struct Query<'a> {
     pub(super) payload: &'a [u8],
 }
 
-/// One node's answer to a query.
+/// One node's response to a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Answer<'a> {
     pub(super) time: LamportTime,
     pub(super) id: u32,
     pub(super) from: &'a str,
-    /// Whether it only says that the query has come.
+    /// Whether it only acknowledges the query.
     pub(super) acknowledgement: bool,
     pub(super) payload: &'a [u8],
 }
 
-/// A message to be passed on to one node.
+/// A message to forward to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Relay<'a> {
     pub(super) address: SocketAddr,
-    /// Empty if an old peer does not say.
+    /// The destination's name. Old peers leave it empty.
     pub(super) node: &'a str,
     /// The message, with its type octet.
     pub(super) inner: &'a [u8],
 }
 
 impl<'a> Message<'a> {
-    /// Reads a message without memberlist's type octet.
+    /// Decodes a message whose memberlist type byte has been removed.
     pub(super) fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
         if octets.len() > OCTETS_MAX {
             let octets = octets.len();
@@ -150,7 +151,7 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// The message as it stands in a packet, with memberlist's type octet.
+    /// Encodes the message for a packet, including memberlist's type byte.
     pub(super) fn to_packet(&self) -> Vec<u8> {
         let mut octets = vec![USER];
         self.encode(&mut octets);
@@ -158,7 +159,7 @@ impl<'a> Message<'a> {
     }
 }
 
-/// A name that can be one of a node.
+/// Validates a node name.
 fn node_name(name: &str) -> Result<&str, MessageError> {
     let name = is_name(name).then_some(name);
     name.ok_or(MessageError::Field("node name"))
@@ -168,13 +169,13 @@ fn socket_address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> 
     wire::address(octets, port).map_err(|_| MessageError::Field("address"))
 }
 
-/// Appends the type octet `kind`; the body is to follow.
+/// Appends the type byte `kind` and returns a writer for the body.
 pub(super) fn begin(kind: u8, out: &mut Vec<u8>) -> Writer<'_> {
     out.push(kind);
     Writer::old(out)
 }
 
-/// Opens the body behind the type octet `kind`.
+/// Checks the type byte against `kind` and returns a reader for the body.
 pub(super) fn body_of(octets: &[u8], kind: u8) -> Result<Reader<'_>, MessageError> {
     match octets {
         [] => Err(MessageError::Empty),

@@ -1,4 +1,4 @@
-//! Tags as they travel with a node: an octet `ff`, then a map of texts.
+//! The encoding of tags in a node's meta: the byte `ff`, then a map of strings.
 
 use std::time::Duration;
 
@@ -7,13 +7,13 @@ use herald_base::msgpack::{ReadError, Reader, Writer};
 use super::Tags;
 use crate::wire::META_OCTETS_MAX;
 
-/// Octet before the map. What begins otherwise is the one tag `role` of very old peers.
+/// The byte before the map. Any other meta is the single `role` tag of very old peers.
 const MAP: u8 = 0xff;
 
-/// Reads what a node says of itself; nothing at all is no tags.
+/// Decodes a node's tags. Empty meta means no tags.
 ///
 /// # Errors
-/// It is no map of texts, or no text.
+/// The meta is neither a map of strings nor a UTF-8 role.
 pub fn decode(meta: &[u8]) -> Result<Tags, ReadError> {
     let Some((first, map)) = meta.split_first() else {
         return Ok(Tags::new());
@@ -31,10 +31,10 @@ pub fn decode(meta: &[u8]) -> Result<Tags, ReadError> {
     Ok(tags)
 }
 
-/// Writes tags.
+/// Encodes tags as node meta.
 ///
 /// # Errors
-/// They take more than [`META_OCTETS_MAX`] octets: how many.
+/// Returns the encoded size if it exceeds [`META_OCTETS_MAX`].
 pub(super) fn encode(tags: &Tags) -> Result<Vec<u8>, usize> {
     let mut meta = vec![MAP];
     write(tags, &mut Writer::old(&mut meta));
@@ -44,8 +44,7 @@ pub(super) fn encode(tags: &Tags) -> Result<Vec<u8>, usize> {
     Ok(meta)
 }
 
-/// How soon a node wants to be forgotten once it has failed (`rc_tm`, as Go prints durations), if
-/// it says so.
+/// Returns the reconnect timeout that a node requests with the tag `rc_tm`, a Go duration, if any.
 pub(super) fn reconnect_timeout(tags: &Tags) -> Option<Duration> {
     let mut rest = tags.get("rc_tm")?.as_str();
     let mut total = Duration::ZERO;

@@ -1,12 +1,12 @@
-//! The layer above failure detection: tags, intents to join and leave in the order of Lamport time,
-//! user events, queries, coordinates (as serf's agents speak them).
+//! The serf layer on top of failure detection: tags, join and leave intents ordered by Lamport
+//! time, user events, queries and coordinates.
 //!
-//! Pure like [`super::swim`], which it owns and stands on as its delegate: [`Serf`] takes inputs
-//! and hands what belongs below to `swim`; what comes up from there goes to the `Layer`. `message`,
-//! `state`, `meta` and `internal` are octets; `members`, `intents`, `event` and `query` are what is
-//! remembered; `membership` and `talk` are what the layer does with both.
+//! This layer is pure, like [`super::swim`], which it owns and acts as the delegate of. [`Serf`]
+//! takes inputs and forwards the SWIM ones to `swim`, whose events go to the `Layer`. The modules
+//! `message`, `state`, `meta` and `internal` are codecs. `members`, `intents`, `event` and `query`
+//! hold state. `membership` and `talk` contain the logic.
 //!
-//! **Invariant**: whatever members say, what is remembered of it has a bound.
+//! **Invariant**: all state is bounded, whatever other members send.
 
 mod clock;
 mod config;
@@ -44,7 +44,7 @@ use super::swim::{self, Node, Swim};
 use super::wire::{PushPull, Versions};
 use herald_types::{Member, MemberStatus};
 
-/// The protocol of one pool.
+/// The complete protocol state of one pool.
 #[derive(derive_more::Debug)]
 #[debug("Serf")]
 pub struct Serf {
@@ -53,7 +53,7 @@ pub struct Serf {
 }
 
 impl Serf {
-    /// A pool of one. All random choices follow from `seed`.
+    /// Creates a pool that contains only this node. All random choices derive from `seed`.
     ///
     /// # Errors
     /// The tags are too long.
@@ -74,13 +74,13 @@ impl Serf {
             versions: Versions::OWN,
         };
         let layer = Layer::new(config, &swim, &node, admission, remembered, seed, now);
-        // The layers draw from generators of their own: neither moves the other's.
+        // Each layer has its own random generator, so neither affects the other's sequence.
         let swim = Swim::new(swim, node, seed.rotate_left(32), now);
         Ok(Self { swim, layer })
     }
 
-    /// Adds a member from before a restart as one that has been failed for `failed_for`. Like any
-    /// failed member it is tried again until `reconnect_timeout`, and can be forced to leave.
+    /// Adds a member from before a restart as having been failed for `failed_for`. Like any failed
+    /// member, it is retried until `reconnect_timeout` and can be forced to leave.
     pub fn restore(&mut self, now: Time, name: &str, saved: &SavedMember, failed_for: Duration) {
         let Ok(meta) = encode_tags(&saved.tags) else {
             return;
@@ -92,14 +92,14 @@ impl Serf {
             versions: Versions(saved.versions),
         };
         self.layer.members.restore(&node, now, failed_for);
-        // Its time may have run out while this agent was down.
+        // Its reconnect timeout may have expired while this agent was down.
         self.layer.reap_due = now;
     }
 
-    /// Takes one input; what is to be done is appended to `actions`.
+    /// Handles one input and appends the resulting actions to `actions`.
     ///
     /// # Errors
-    /// The input has had no effect.
+    /// The input was rejected and had no effect.
     pub fn handle(
         &mut self,
         now: Time,
@@ -108,6 +108,7 @@ impl Serf {
     ) -> Result<Outcome, SerfError> {
         let outcome = self.take(now, input, actions);
         self.advance_leave(now, actions);
+        // The layer runs as SWIM's delegate and cannot call back into it, so it queues these calls.
         while let Some(name) = self.layer.forgotten.pop() {
             self.swim.forget(&name);
         }
@@ -183,8 +184,8 @@ impl Serf {
         let taken = self.below(now, swim::Input::Exchange { from, remote }, actions);
         self.layer.ignore_old = false;
         taken?;
-        // The others may remember that a node of this name had left. The join goes on with every
-        // push/pull, and is renewed only where a peer may know of a later leave.
+        // Peers may remember that a node with this name left. Every push/pull carries the join, so
+        // a new intent is needed only if a peer may know of a later leave.
         if join && self.layer.is_unsaid() {
             self.layer.declare_join();
         }
@@ -199,8 +200,8 @@ impl Serf {
         Ok(())
     }
 
-    /// A leave has steps: the intent is told, then the departure, then both are given time to get
-    /// around.
+    /// Advances a graceful leave: broadcast the intent, then the SWIM departure, then wait for both
+    /// to propagate.
     fn advance_leave(&mut self, now: Time, actions: &mut Actions) {
         if self.layer.is_intent_told(now) {
             self.layer.begin_departure(now);
@@ -210,53 +211,54 @@ impl Serf {
         self.layer.advance_departure(now, actions);
     }
 
-    /// Whether this name is known as that of a former member.
+    /// Whether `name` is known to be a former member.
     pub fn was_member(&self, name: &str) -> bool {
         self.layer.former.contains(name)
     }
 
-    /// The membership protocol below.
+    /// Returns the underlying SWIM protocol.
     pub fn swim(&self) -> &Swim {
         &self.swim
     }
 
-    /// When [`Input::Tick`] is due next.
+    /// Returns when the next [`Input::Tick`] is due.
     pub fn deadline(&self) -> Time {
         self.swim.deadline().min(self.layer.deadline())
     }
 
-    /// Appends this side of a push/pull, as the content of a stream; `offer` false shows nothing of
-    /// this node (a look before a join).
+    /// Appends the local side of a push/pull to `out`. If `offer` is false, it reveals nothing
+    /// about this node, as in a pre-join inspection.
     pub fn write_exchange(&mut self, join: bool, offer: bool, out: &mut Vec<u8>) {
         self.swim.write_exchange(join, offer, &mut self.layer, out);
     }
 
-    /// Whether what the other side of a push/pull knows may be taken in.
+    /// Checks whether the remote side of a push/pull may be merged.
     ///
     /// # Errors
-    /// A node there speaks other versions, or the other side joins and may not.
+    /// A remote node has incompatible protocol versions, or the peer is joining and is not
+    /// admitted.
     pub fn validate_exchange(&mut self, remote: &PushPull<'_>) -> Result<(), SerfError> {
         Ok(self.swim.validate_exchange(remote, &mut self.layer)?)
     }
 
-    /// All members, this node too, in the order of their names.
+    /// Returns all members, including this node, sorted by name.
     pub fn members(&self) -> Vec<Member> {
         self.layer.members.iter().map(Record::member).collect()
     }
 
-    /// Grows whenever [`Serf::members`] would say something else, also where that is no
-    /// [`Change`]: a member that is leaving.
+    /// Returns a counter that increases whenever [`Serf::members`] changes. That includes a member
+    /// starting to leave, which has no [`Change`].
     pub fn members_version(&self) -> u64 {
         self.layer.members.version()
     }
 
-    /// This node's coordinate.
+    /// Returns this node's coordinate.
     pub fn coordinate(&self) -> Coordinate {
         self.layer.locator.own()
     }
 
-    /// The coordinate that a member last sent with an answer to a ping of this node; this node's
-    /// own under its own name.
+    /// Returns the coordinate from a member's last ack, or the local coordinate for this node's
+    /// name.
     pub fn coordinate_of(&self, name: &str) -> Option<Coordinate> {
         if name == self.layer.name.as_ref() {
             return Some(self.coordinate());
@@ -264,9 +266,9 @@ impl Serf {
         self.layer.locator.of(name)
     }
 
-    /// Figures for people: `members`, `failed`, `left`, `health_score`, `member_time`,
-    /// `event_time`, `query_time`, `intent_queue`, `event_queue`, `query_queue`,
-    /// `coordinate_resets`; `encrypted` is added by the driver.
+    /// Returns statistics for operators: `members`, `failed`, `left`, `health_score`,
+    /// `member_time`, `event_time`, `query_time`, `intent_queue`, `event_queue`, `query_queue` and
+    /// `coordinate_resets`. The pool adds `encrypted`.
     pub fn figures(&self) -> Vec<(&'static str, u64)> {
         let layer = &self.layer;
         let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
@@ -287,7 +289,7 @@ impl Serf {
         ]
     }
 
-    /// Lamport times, by what they order.
+    /// Returns the name and time of each Lamport clock.
     pub fn clocks(&self) -> [(&'static str, LamportTime); 3] {
         let layer = &self.layer;
         [
@@ -297,7 +299,7 @@ impl Serf {
         ]
     }
 
-    /// Messages that wait to be told to others, by what they say.
+    /// Returns the name and length of each broadcast queue.
     pub fn queues(&self) -> [(&'static str, usize); 3] {
         let layer = &self.layer;
         [
@@ -307,7 +309,7 @@ impl Serf {
         ]
     }
 
-    /// How often the coordinate of this node began anew.
+    /// Returns how often this node's coordinate was reset.
     pub fn coordinate_resets(&self) -> u64 {
         self.layer.locator.resets()
     }

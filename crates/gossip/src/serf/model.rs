@@ -1,4 +1,4 @@
-//! Inputs, outcomes and errors of the layer.
+//! Inputs, outcomes and errors of the serf layer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,80 +8,80 @@ use super::{LamportTime, QueryId, Tags};
 use crate::swim::{self, InputError, Name};
 use crate::wire::PushPull;
 
-/// Answer of one member to a key query.
+/// One member's response to a keyring query.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyAnswer {
-    /// Whether it was done.
+    /// Whether the operation succeeded.
     pub done: bool,
-    /// What went wrong, or needs saying.
+    /// An error or informational message.
     pub message: String,
     /// Installed keys in base64, in the order of the keyring; only for a list.
     pub keys: Vec<String>,
-    /// The one that encrypts, in base64; only for a list.
+    /// The primary key in base64; only for a list.
     pub primary: String,
 }
 
 /// A query to the members.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
-    /// What it is called; names that begin with `_serf_` are for the pool itself.
+    /// The query's name. Names that start with `_serf_` are internal.
     pub name: String,
-    /// What it carries.
+    /// The query's payload.
     pub payload: Vec<u8>,
-    /// Names of the nodes that are asked; empty for all.
+    /// Names of the nodes that should respond; empty for all.
     pub nodes: Vec<String>,
-    /// Whether each is to acknowledge at once.
+    /// Whether every recipient should acknowledge immediately.
     pub acknowledge: bool,
-    /// Members that repeat each answer. 0 to 5.
+    /// Number of other members that relay each response, from 0 to 5.
     pub relay_factor: u8,
-    /// Time for answers; `None` for the default, which follows from the number of members.
+    /// How long to wait for responses. The default depends on the number of members.
     pub timeout: Option<Duration>,
 }
 
-/// An input of the protocol.
+/// An input to the serf protocol.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// A packet, the result of a stream ping, or work for a witness: it goes straight to `swim`.
-    /// Exchanges, ticks, updates and leaves concern this layer too, and have their own variants.
+    /// A packet, the result of a TCP ping, or a fast probe input, passed straight to `swim`.
+    /// Push/pulls, ticks, updates and leaves also concern serf, so they have their own variants.
     Swim(swim::Input<'a>),
-    /// The other side of a push/pull, whichever side began it.
+    /// The remote side of a push/pull, whichever side started it.
     Exchanged {
         /// The peer's address.
         from: SocketAddr,
-        /// What it knows.
+        /// The peer's state.
         remote: PushPull<'a>,
-        /// Whether events from before the join are of no interest (joins only).
+        /// Whether to skip user events from before the join. Only applies to joins.
         ignore_old: bool,
     },
-    /// [`Serf::deadline`](super::Serf::deadline) has come.
+    /// [`Serf::deadline`](super::Serf::deadline) has been reached.
     Tick,
-    /// This node has other tags from now on.
+    /// Replace this node's tags.
     SetTags(Tags),
-    /// Tell all members something.
+    /// Broadcast a user event.
     Fire {
-        /// What it is called.
+        /// The event's name.
         name: String,
-        /// What it carries.
+        /// The event's payload.
         payload: Vec<u8>,
-        /// Whether only the newest of several with one name counts.
+        /// Whether a newer event with the same name supersedes this one.
         coalesce: bool,
     },
-    /// Ask all members something; answers come as [`Notice::Answer`](super::Notice::Answer).
+    /// Query all members. Responses arrive as [`Notice::Answer`](super::Notice::Answer).
     Query(Query),
-    /// Answer of this node to [`Notice::Keys`](super::Notice::Keys).
+    /// This node's response to [`Notice::Keys`](super::Notice::Keys).
     AnswerKeys {
-        /// The query to answer.
+        /// The query to respond to.
         query: QueryId,
-        /// The answer.
+        /// The response.
         answer: KeyAnswer,
     },
-    /// This node leaves the pool: ends with [`Notice::LeftPool`](super::Notice::LeftPool).
+    /// Leave the pool gracefully. Completes with [`Notice::LeftPool`](super::Notice::LeftPool).
     Leave,
-    /// Another node that has failed is declared to have left.
+    /// Mark another, failed node as left.
     ForceLeave {
-        /// Its name.
+        /// The node's name.
         node: String,
-        /// Whether it is forgotten at once.
+        /// Whether to remove it from the member list immediately.
         prune: bool,
     },
 }
@@ -89,9 +89,9 @@ pub enum Input<'a> {
 /// The result of an input, besides [`Actions`](crate::actions::Actions).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Nothing to say.
+    /// The input has no result.
     Done,
-    /// The event was sent at this time.
+    /// The event was sent with this Lamport time.
     Fired(LamportTime),
     /// The query was sent.
     Asked(QueryId),
@@ -100,28 +100,28 @@ pub enum Outcome {
 /// Why an input had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SerfError {
-    /// The other side of an exchange is not taken in.
+    /// The remote side of a push/pull was rejected.
     #[error(transparent)]
     Exchange(#[from] InputError),
-    /// Tags are longer than a packet can carry.
+    /// The encoded tags are too large.
     #[error("encoded tags have {octets} octets, at most 512 are allowed")]
     Tags {
-        /// Octets that they have.
+        /// Their encoded size in bytes.
         octets: usize,
     },
-    /// An event is too long.
+    /// An event is too large.
     #[error("user event exceeds configured limit of 512 bytes {0} encoding")]
     Event(&'static str),
-    /// A query is too long.
+    /// A query is too large.
     #[error("query exceeds limit of 1024 bytes")]
     Query,
     /// No member has that name.
     #[error("no node found with name {0:?}")]
     Unknown(String),
-    /// Too many queries of this node wait for answers.
+    /// Too many local queries are in flight.
     #[error("{limit} queries of this node wait for answers already")]
     Queries {
-        /// How many may.
+        /// The maximum number.
         limit: usize,
     },
     /// This node has left, or is about to.
@@ -134,13 +134,13 @@ pub enum SerfError {
 pub struct Own {
     /// Name in the pool.
     pub name: Name,
-    /// Address that others reach it at.
+    /// The advertised address.
     pub address: SocketAddr,
-    /// What it says of itself.
+    /// This node's tags.
     pub tags: Tags,
 }
 
-/// A member as it is kept across a restart.
+/// A member as persisted across restarts.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SavedMember {
     /// Its gossip address.
@@ -158,12 +158,12 @@ pub struct SavedMember {
 pub struct SavedState {
     /// Members that were alive, with their addresses.
     pub alive: BTreeMap<Name, SocketAddr>,
-    /// Members that were alive or failed, in a pool that keeps both across a restart.
+    /// Members that were alive or failed, in a pool that persists both.
     pub members: BTreeMap<String, SavedMember>,
-    /// The clock of members.
+    /// The member clock.
     pub clock: LamportTime,
-    /// The clock of events; older ones are not told again.
+    /// The event clock. Older events are not delivered again.
     pub event_clock: LamportTime,
-    /// The clock of queries.
+    /// The query clock.
     pub query_clock: LamportTime,
 }

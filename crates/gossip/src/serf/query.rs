@@ -1,4 +1,5 @@
-//! Queries: those that others ask, each heard once, and those of this node that wait for answers.
+//! Query state: deduplication and filters for inbound queries, and tracking of responses to
+//! outbound ones.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -13,29 +14,29 @@ use super::{LamportTime, QueryId, Tags};
 use crate::actions::Time;
 use crate::swim::Name;
 
-/// Points in time whose queries are remembered; what is older is dropped unread.
+/// Number of Lamport times whose queries are retained. Older queries are dropped.
 const SLOTS: u64 = 512;
-/// Queries of one time that are told apart; further ones are dropped.
+/// Maximum number of distinct queries per Lamport time. Further ones are dropped.
 const EACH_TIME_MAX: usize = 1_024;
-/// Type octets of filters.
+/// The type bytes of filters.
 const FILTER_NODES: u8 = 0;
 const FILTER_TAG: u8 = 1;
-/// Filters of one query, octets of the expression of one, and octets that it may take compiled.
-/// With more the query matches no node: one packet must not keep the pool busy.
+/// Limits on the number of filters per query, and below on an expression's length and compiled
+/// size. A query that exceeds them matches no node, so that one packet cannot keep the pool busy.
 const FILTERS_MAX: usize = 16;
 const EXPRESSION_OCTETS_MAX: usize = 1_024;
 const COMPILED_OCTETS_MAX: usize = 1 << 16;
-/// Queries of others that wait for this node's answer, at most.
+/// Maximum number of inbound queries awaiting this node's response.
 const PENDING_MAX: usize = 64;
-/// Queries of this node that wait for answers, at most.
+/// Maximum number of outbound queries in flight.
 pub(super) const ASKED_MAX: usize = 128;
 
-/// Queries that were heard of late.
+/// Recently seen queries, for deduplication.
 #[derive(Debug)]
 pub(super) struct RecentQueries {
-    /// Ascending in time, none older than [`SLOTS`].
+    /// Sorted by time, and no older than [`SLOTS`].
     slots: VecDeque<(LamportTime, BTreeSet<u32>)>,
-    /// What is older than this is of no interest.
+    /// Queries before this time are ignored.
     minimum: LamportTime,
 }
 
@@ -45,7 +46,7 @@ impl RecentQueries {
         Self { slots, minimum }
     }
 
-    /// Takes a query that `clock` has witnessed: whether it is news.
+    /// Records a query that `clock` has witnessed. Returns whether it is new.
     pub(super) fn take(&mut self, clock: Clock, query: QueryId) -> bool {
         let oldest = clock.time().saturating_sub(SLOTS);
         while self.slots.front().is_some_and(|slot| slot.0 < oldest) {
@@ -67,7 +68,7 @@ impl RecentQueries {
     }
 }
 
-/// Whether the filters of a query match this node. A filter that cannot be read matches no node.
+/// Whether a query's filters match this node. A malformed filter matches no node.
 pub(super) fn is_asked(filters: &[&[u8]], own: &str, tags: &Tags) -> bool {
     let mut all = filters.iter();
     filters.len() <= FILTERS_MAX && all.all(|filter| matches(filter, own, tags).unwrap_or(false))
@@ -93,7 +94,7 @@ fn matches(filter: &[u8], own: &str, tags: &Tags) -> Result<bool, MessageError> 
                 return Err(MessageError::Field("expression of a filter"));
             }
             let value = tags.get(tag).map_or("", String::as_str);
-            // Matching takes time linear in the value, and what is built is bounded.
+            // Matching is linear in the value's length, and the compiled size is bounded.
             let expression = Pattern::with_limit(expression, COMPILED_OCTETS_MAX)
                 .map_err(|_| MessageError::Field("expression of a filter"))?;
             Ok(expression.is_match(value))
@@ -102,7 +103,7 @@ fn matches(filter: &[u8], own: &str, tags: &Tags) -> Result<bool, MessageError> 
     }
 }
 
-/// The filter that lets only `nodes` answer.
+/// Encodes a filter that matches only `nodes`.
 pub(super) fn nodes_filter(nodes: &[String]) -> Vec<u8> {
     let mut filter = vec![FILTER_NODES];
     let mut writer = Writer::old(&mut filter);
@@ -113,17 +114,18 @@ pub(super) fn nodes_filter(nodes: &[String]) -> Vec<u8> {
     filter
 }
 
-/// Where the answer to a query goes, and for how long it is of use.
+/// Where to send the response to a query, and until when.
 #[derive(Clone, Debug)]
 pub(super) struct Asker {
-    /// `None` if it is this node.
+    /// `None` if this node sent the query.
     pub(super) address: Option<SocketAddr>,
     pub(super) name: Box<str>,
     pub(super) relay_factor: u8,
     pub(super) deadline: Time,
 }
 
-/// Queries that the rest of the agent is to answer. The oldest makes room.
+/// Inbound queries that await a response from the rest of the agent. The oldest is evicted when
+/// full.
 #[derive(Debug, Default)]
 pub(super) struct InboundQueries(VecDeque<(QueryId, Asker)>);
 
@@ -143,7 +145,7 @@ impl InboundQueries {
     }
 }
 
-/// One query of this node.
+/// An outbound query and the nodes that have responded to it.
 #[derive(Debug)]
 struct Question {
     deadline: Time,
@@ -151,12 +153,12 @@ struct Question {
     answered: BTreeSet<Name>,
 }
 
-/// Queries of this node that wait for answers.
+/// Outbound queries that are awaiting responses.
 #[derive(Debug, Default)]
 pub(super) struct OwnQueries(BTreeMap<QueryId, Question>);
 
 impl OwnQueries {
-    /// Whether one more may be asked.
+    /// Whether another query may be started.
     pub(super) fn has_room(&self) -> bool {
         self.0.len() < ASKED_MAX
     }
@@ -170,8 +172,8 @@ impl OwnQueries {
         self.0.insert(query, question);
     }
 
-    /// Takes an answer (or acknowledgement): whether it is the first of `from`, in time, and one
-    /// of at most `names_max`.
+    /// Records a response or acknowledgement. Returns whether it is the first from `from`, on time,
+    /// and within the limit of `names_max` senders.
     pub(super) fn take(
         &mut self,
         query: QueryId,
@@ -191,25 +193,24 @@ impl OwnQueries {
         now <= question.deadline && names.len() < names_max && names.insert(from.clone())
     }
 
-    /// When the time of the next one is over.
+    /// Returns the earliest deadline of any query.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.0.values().map(|question| question.deadline).min()
     }
 
-    /// One whose time is over.
+    /// Removes and returns a query whose deadline has passed.
     pub(super) fn take_over(&mut self, now: Time) -> Option<QueryId> {
         let (&query, _) = self.0.iter().find(|(_, it)| it.deadline <= now)?;
         self.0.remove(&query).map(|_| query)
     }
 }
 
-/// Time for answers where the asker sets none: 16 rounds of gossip for each digit of the number of
-/// nodes.
+/// Returns the default query timeout: 16 gossip intervals per decimal digit of the number of nodes.
 pub(super) fn default_timeout(gossip_interval: Duration, nodes: usize) -> Duration {
     gossip_interval.saturating_mul(16 * digits(nodes))
 }
 
-/// `ceil(log10(nodes + 1))`, without floats: how often ten must be multiplied to pass `nodes`.
+/// Computes `ceil(log10(nodes + 1))` without floating point.
 fn digits(nodes: usize) -> u32 {
     nodes.checked_ilog10().map_or(0, |power| power + 1)
 }

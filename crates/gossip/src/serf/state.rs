@@ -1,4 +1,4 @@
-//! The state that two nodes show each other in a push/pull.
+//! The serf state that two nodes exchange in a push/pull.
 
 use herald_base::msgpack::{ReadError, Reader, Writer, read_map};
 use herald_types::MemberStatus;
@@ -11,13 +11,13 @@ use super::message::{self, MessageError};
 /// Time, name and payload of a recent event.
 type TimedEvent<'a> = (LamportTime, &'a str, &'a [u8]);
 
-/// The state of the other side, borrowed from the push/pull.
+/// A peer's serf state, borrowed from the push/pull.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct State<'a> {
     pub(super) time: LamportTime,
     pub(super) event_time: LamportTime,
     pub(super) query_time: LamportTime,
-    /// When the status of each member was last set.
+    /// The Lamport time of each member's status.
     pub(super) statuses: Vec<(&'a str, LamportTime)>,
     /// Members that have left.
     pub(super) left: Vec<&'a str>,
@@ -25,7 +25,7 @@ pub(super) struct State<'a> {
 }
 
 impl<'a> State<'a> {
-    /// Reads a state with its type octet.
+    /// Decodes a state, including its type byte.
     pub(super) fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
         let mut reader = message::body_of(octets, message::STATE)?;
         read_map!(reader {
@@ -55,7 +55,7 @@ fn read_statuses<'a>(reader: &mut Reader<'a>) -> Result<Vec<(&'a str, LamportTim
 fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadError> {
     let mut events = Vec::new();
     for _ in 0..reader.array()? {
-        // Peers send one slot for each of 512 times, mostly nil, which reads as an empty map.
+        // Peers send all 512 slots. Most are nil, which decodes as an empty map.
         let first = events.len();
         let mut time = 0;
         for _ in 0..reader.map()? {
@@ -73,6 +73,7 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
                 _ => reader.skip()?,
             }
         }
+        // Keys come in any order, so the slot's time is known only now.
         for event in events.iter_mut().skip(first) {
             event.0 = time;
         }
@@ -80,8 +81,8 @@ fn read_events<'a>(reader: &mut Reader<'a>) -> Result<Vec<TimedEvent<'a>>, ReadE
     Ok(events)
 }
 
-/// Appends this node's state. A leaving member is left out: its time is that of its leave, and a
-/// peer that took it for the time of a join would not believe the leave when it comes.
+/// Appends this node's state. Leaving members are omitted: their status time is that of the leave,
+/// and a peer that took it for a join time would ignore the leave intent when it arrives.
 pub(super) fn write(
     times: [LamportTime; 3],
     members: &Members,
@@ -112,7 +113,7 @@ pub(super) fn write(
     }
 }
 
-/// Only the times at which there was something: peers take them as well as all 512.
+/// Writes only the non-empty slots. Peers accept that as well as all 512.
 fn write_events(events: &Events, writer: &mut Writer<'_>) {
     writer.array_or_nil(events.slots().len());
     for slot in events.slots() {

@@ -1,4 +1,4 @@
-//! Handles messages, user events and queries.
+//! Handles inbound serf messages, and sends user events, queries and responses.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,15 +16,15 @@ use super::{KeyAnswer, LamportTime, Notice, Query, QueryId, SerfError, UserEvent
 use crate::actions::{Actions, Time};
 use crate::swim::Name;
 
-/// The version of memberlist from which on a node passes answers on.
+/// The first memberlist protocol version that relays responses.
 const RELAY_VERSION: u8 = 5;
-/// Members that pass an answer on at most, whatever the asker wants.
+/// Maximum number of relays per response, whatever the query requests.
 const RELAYS_MAX: usize = 5;
-/// The longest time for answers that is believed.
+/// Upper bound on the timeout of a query.
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
 impl Layer {
-    /// Takes a message of another's layer.
+    /// Handles a serf message from a peer, and rebroadcasts it if it is new.
     pub(super) fn told(
         &mut self,
         now: Time,
@@ -50,13 +50,13 @@ impl Layer {
             Message::Answer(answer) => return self.answered(now, &answer, actions),
             Message::Relay(relay) => return self.relay(&relay, actions),
         };
-        // Passes news on, if it can fit a packet together with its type octet.
+        // Rebroadcast only what fits in a packet together with its type byte.
         if is_news && octets.len() < self.broadcast_octets_max {
             queue.push(None, [&[USER], octets].concat().into());
         }
     }
 
-    /// Takes an event: whether it is news.
+    /// Delivers a user event unless it is a duplicate or too old. Returns whether it was new.
     pub(super) fn user_event(&mut self, event: message::Event<'_>, actions: &mut Actions) -> bool {
         let (time, name, payload) = (event.time, event.name, event.payload);
         if !self.event_clock.witness(time)
@@ -74,7 +74,7 @@ impl Layer {
         true
     }
 
-    /// Tells all members something.
+    /// Delivers a user event locally and broadcasts it to all members.
     pub(super) fn fire(
         &mut self,
         name: &str,
@@ -106,7 +106,7 @@ impl Layer {
         Ok(time)
     }
 
-    /// Asks all members something.
+    /// Broadcasts a query to all members, including this node.
     pub(super) fn ask(
         &mut self,
         now: Time,
@@ -147,13 +147,14 @@ impl Layer {
             time: asked.time,
             id: asked.id,
         };
+        // Register the query first, because this node may respond to it immediately.
         self.asked.begin(id, now + timeout);
         self.heard_query(now, &asked, actions);
         self.query_queue.push(None, packet.into());
         Ok(id)
     }
 
-    /// Takes a query: whether it is news.
+    /// Handles a query, responding if its filters match. Returns whether it was new.
     fn heard_query(
         &mut self,
         now: Time,
@@ -196,7 +197,7 @@ impl Layer {
         match query.name {
             PING => {}
             CONFLICT => {
-                // The node itself has no say in it: two of them would each name itself.
+                // Do not respond about this node's own name: both claimants would name themselves.
                 let name = String::from_utf8_lossy(query.payload);
                 if name != self.name.as_ref() {
                     let payload = internal::conflict_answer(self.members.get(&name));
@@ -218,7 +219,7 @@ impl Layer {
         }
     }
 
-    /// Answers a key query, unless its deadline has passed.
+    /// Responds to a keyring query, unless its deadline has passed.
     pub(super) fn answer_keys(
         &mut self,
         now: Time,
@@ -229,14 +230,14 @@ impl Layer {
         let Some(asker) = self.pending.take(query, now) else {
             return;
         };
-        // The payload takes up to two octets more than the nil that stands for none.
+        // A payload's header takes up to two bytes more than the nil of an empty one.
         let around = self.answer_octets(query, false, &[]).len() + 2;
         let octets_max = self.config.query_octets_max.saturating_sub(around);
         let payload = answer.encode_within(octets_max);
         self.answer(now, &asker, query, Some(&payload), actions);
     }
 
-    /// Answers a query; without a payload it acknowledges.
+    /// Sends a response to a query, or an acknowledgement if there is no payload.
     fn answer(
         &mut self,
         now: Time,
@@ -255,7 +256,7 @@ impl Layer {
             let own = self.name.clone();
             return self.deliver(now, query, &own, payload, actions);
         };
-        // Answers go only to members: else a forged query could flood any address.
+        // Respond only to members, or a forged query could flood any address.
         if !self.members.is_address(to) {
             tracing::trace!(%to, "query of somebody who is no member is not answered");
             return;
@@ -267,7 +268,7 @@ impl Layer {
         self.have_relayed(asker, to, &octets, actions);
     }
 
-    /// Has other members pass the answer on too, where there are enough.
+    /// Asks other members to relay the response too, if the pool is large enough.
     fn have_relayed(
         &mut self,
         asker: &Asker,
@@ -317,7 +318,7 @@ impl Layer {
         self.deliver(now, query, &Name::from(answer.from), payload, actions);
     }
 
-    /// Reports an answer to a query of this node, once for each member.
+    /// Delivers a response to a local query, at most once per member.
     fn deliver(
         &mut self,
         now: Time,
@@ -339,7 +340,7 @@ impl Layer {
         }
     }
 
-    /// Passes an answer on, to members only.
+    /// Forwards a relayed response, but only to a member.
     fn relay(&mut self, relay: &message::Relay<'_>, actions: &mut Actions) {
         if relay.inner.is_empty() || !self.members.is_address(relay.address) {
             let (node, to) = (relay.node, relay.address);

@@ -1,12 +1,12 @@
-//! Broadcasts that wait to ride along in packets: those sent least often first, among them the
-//! longest, among those the newest. Each is sent a bounded number of times.
+//! The queue of broadcasts waiting to be piggybacked on packets. The least-sent go first, then the
+//! longest, then the newest. Each is sent a bounded number of times.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 
 use super::{Name, Room};
 
-/// Place in the queue: times sent, then length, then age.
+/// The sort key of the queue: transmit count, then length, then age.
 type Place = (u32, Reverse<usize>, Reverse<u64>);
 
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ struct Broadcast {
 
 /// A queue of broadcasts.
 ///
-/// **Invariant**: of one key there is at most one, the newest.
+/// **Invariant**: each key has at most one broadcast, the newest.
 #[derive(Clone, Debug, Default)]
 pub struct Broadcasts {
     waiting: BTreeMap<Place, Broadcast>,
@@ -26,13 +26,13 @@ pub struct Broadcasts {
 }
 
 impl Broadcasts {
-    /// An empty queue.
+    /// Creates an empty queue.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds `message` (with its type octet). One with the same key is replaced, however often it
-    /// has been sent; without a key nothing is.
+    /// Queues `message`, which includes its type byte. It replaces any broadcast with the same key,
+    /// however often that was sent. A broadcast without a key replaces nothing.
     pub fn push(&mut self, key: Option<Name>, message: Box<[u8]>) {
         if let Some(key) = &key {
             self.remove(key);
@@ -45,21 +45,21 @@ impl Broadcasts {
         self.waiting.insert(place, Broadcast { key, message });
     }
 
-    /// Takes the broadcast with this key out. Whether there was one.
+    /// Removes the broadcast with this key. Returns whether there was one.
     pub fn remove(&mut self, key: &str) -> bool {
         let place = self.by_key.remove(key);
         place.is_some_and(|place| self.waiting.remove(&place).is_some())
     }
 
-    /// Offers broadcasts to `room` in order. Each that is taken counts as sent once more, and is
-    /// dropped after `transmits_max` times; `dropped` then gets its key.
+    /// Packs broadcasts into the packet in priority order and counts one transmit for each. A
+    /// broadcast that reaches the retransmit limit is removed, and the callback receives its key.
     pub fn fill(
         &mut self,
         room: &mut Room<'_>,
         transmits_max: u32,
         mut dropped: impl FnMut(Option<&Name>),
     ) {
-        // What is sent again goes behind what is left, so that it is not taken twice.
+        // Requeue packed broadcasts only afterwards, so that none is packed twice.
         let mut again = Vec::new();
         let mut from = (0, Reverse(usize::MAX), Reverse(u64::MAX));
         loop {
@@ -67,7 +67,7 @@ impl Broadcasts {
             if fits == 0 {
                 break;
             }
-            // Longer ones of the same count need not be looked at.
+            // Skip broadcasts with the same transmit count that are too long.
             from = from.max((from.0, Reverse(fits), Reverse(u64::MAX)));
             let Some((&place, _)) = self.waiting.range(from..).next() else {
                 break;
@@ -102,7 +102,7 @@ impl Broadcasts {
         }
     }
 
-    /// Keeps at most `depth`: those sent most often go first.
+    /// Trims the queue to `depth`, dropping the most-sent broadcasts first.
     pub fn prune(&mut self, depth: usize) {
         while self.waiting.len() > depth {
             let Some((_, broadcast)) = self.waiting.pop_last() else {
@@ -114,17 +114,17 @@ impl Broadcasts {
         }
     }
 
-    /// Whether one with this key waits.
+    /// Whether a broadcast with this key is queued.
     pub fn contains(&self, key: &str) -> bool {
         self.by_key.contains_key(key)
     }
 
-    /// How many wait.
+    /// Returns the number of queued broadcasts.
     pub fn len(&self) -> usize {
         self.waiting.len()
     }
 
-    /// Whether none waits.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
@@ -134,7 +134,8 @@ impl Broadcasts {
 mod tests {
     use super::*;
 
-    /// Messages of one packet of `octets` in the order taken, and the keys that were dropped.
+    /// Fills one packet of the given size. Returns its messages in order, and the keys that reached
+    /// the limit.
     fn packet(queue: &mut Broadcasts, octets: usize, limit: u32) -> (Vec<String>, Vec<Name>) {
         let (mut taken, mut lengths, mut dropped) = (Vec::new(), Vec::new(), Vec::new());
         let mut room = Room::new(octets, 0, &mut taken, &mut lengths);

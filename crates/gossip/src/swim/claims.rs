@@ -1,10 +1,10 @@
-//! Names that are claimed from another address: a node that was started anew elsewhere, another
-//! machine in its place, or a second one that got the name by mistake.
+//! Resolves claims on a known name from a different address. The claimant may be the same node
+//! restarted elsewhere, a replacement machine, or a second node given the name by mistake.
 //!
-//! The node that is known is asked whether it is still there. If its host refuses, or nothing comes
-//! for a second, the claim holds at once. If it answers, the newcomer stays out, and both hear of
-//! each other. A refused claim is kept for a while: it is looked at again when the known node no
-//! longer answers.
+//! The current holder is pinged. If its host refuses the connection, or nothing arrives for a
+//! second, the claim succeeds immediately. If it acks, the claimant is rejected and each side is
+//! told about the other. A rejected claim is retained for a while, and reconsidered when the holder
+//! stops responding.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -17,40 +17,40 @@ use super::{Event, Name, Node, Swim};
 use crate::actions::{Request, Time};
 use crate::wire::{Accusation, Message};
 
-/// Claims that are kept at a time; further ones must be made again later.
+/// Maximum number of tracked claims. Further claimants must try again later.
 const CLAIMS_MAX: usize = 256;
-/// Silence of the known node after which a claim holds, at least.
+/// Minimum time to wait for the holder's ack before a claim succeeds.
 const SILENCE: Duration = Duration::from_secs(1);
-/// Shortest time between two questions because of one claim.
+/// Minimum interval between pings of the holder for one claim.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Time since a claim was last made within which it holds as soon as the known node is gone.
+/// A claim renewed within this time succeeds as soon as the holder is gone.
 const FRESH: Duration = Duration::from_secs(60);
-/// Time for which it is remembered that a claim was refused.
+/// How long a rejected claim is retained.
 const KEPT: Duration = Duration::from_secs(10 * 60);
-/// Time between two messages to both sides about one claim.
+/// Minimum interval between conflict notifications for one claim.
 const QUIET: Duration = Duration::from_secs(60);
 
-/// One claim on a name that another node has.
+/// A claim on a name that another node holds.
 #[derive(Clone, Debug)]
 struct Claim {
-    /// What the newcomer says of itself.
+    /// The claimant.
     node: Node,
     incarnation: u32,
-    /// When it was made last.
+    /// When the claim was last made.
     heard: Time,
-    /// When the known node was asked last.
+    /// When the holder was last pinged.
     asked: Time,
-    /// The ping that is not answered yet, and until when it may be.
+    /// The sequence number and deadline of the ping in flight.
     waiting: Option<(u32, Time)>,
-    /// Whether the known node has answered.
+    /// Whether the holder has acked.
     refused: bool,
-    /// Whether a node of that name has said since that it leaves: perhaps this one.
+    /// Whether a node with this name, possibly the claimant, has since announced a leave.
     withdrawn: bool,
-    /// When both sides may be told again.
+    /// Suppresses conflict notifications until this time.
     quiet_until: Time,
 }
 
-/// A node that is asked whether it is still there, though no other node claims its name.
+/// A liveness check of a node whose ID, rather than its name, is now used by another.
 #[derive(Clone, Debug)]
 struct Challenge {
     name: Name,
@@ -58,7 +58,7 @@ struct Challenge {
     until: Time,
 }
 
-/// All claims, by name and address of the newcomer; and challenges, the oldest first.
+/// All claims, keyed by name and claimant address, and all challenges, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
     all: BTreeMap<(Name, SocketAddr), Claim>,
@@ -66,7 +66,7 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// When the first known node has been silent for long enough.
+    /// Returns the earliest deadline of any ping in flight.
     pub(super) fn deadline(&self) -> Option<Time> {
         let waiting = self.all.values().filter_map(|claim| claim.waiting);
         let challenges = self.challenges.iter().map(|challenge| challenge.until);
@@ -85,7 +85,7 @@ impl Claims {
         }
     }
 
-    /// Whether a node at `ip` was refused `name`, because the node that has it answers.
+    /// Whether a node at `ip` was denied `name` because its holder responds.
     pub(super) fn refuses(&self, name: &str, ip: IpAddr) -> bool {
         let mut claims = self.all.values();
         claims.any(|claim| {
@@ -93,7 +93,7 @@ impl Claims {
         })
     }
 
-    /// Makes room for one more: whether there is any.
+    /// Expires old claims if the table is full. Returns whether another claim fits.
     fn has_room(&mut self, now: Time) -> bool {
         if self.all.len() >= CLAIMS_MAX {
             self.expire(now);
@@ -112,7 +112,7 @@ impl Claims {
         claims.find_map(|(key, claim)| waits(claim).then(|| key.clone()))
     }
 
-    /// Ends the challenge that a ping was sent for, and returns the node's name.
+    /// Removes the challenge with this ping sequence number and returns the node's name.
     fn end_challenge(&mut self, sequence: u32) -> Option<Name> {
         let place =
             (self.challenges.iter()).position(|challenge| challenge.sequence == sequence)?;
@@ -121,8 +121,8 @@ impl Claims {
 }
 
 impl Swim {
-    /// Takes the word of a node that has the name of the one in `slot`, but another address. It gets
-    /// the name at once if the known node is dead or gone; else that one is asked first.
+    /// Handles a node that claims the name in `slot` from a different address. It gets the name
+    /// immediately if the holder is dead or has left. Otherwise the holder is pinged first.
     pub(super) fn claim(&mut self, turn: &mut Turn<'_>, slot: Slot, node: Node, incarnation: u32) {
         if !self.members.get(slot).is_some_and(Record::is_live) {
             return self.replace(turn, slot, &node, incarnation);
@@ -155,7 +155,7 @@ impl Swim {
         self.ask_known(turn, slot, &key);
     }
 
-    /// Pings the node that has the name, over a packet and over a stream: one answer is enough.
+    /// Pings the holder of the name over UDP and TCP. Either ack is enough.
     fn ask_known(&mut self, turn: &mut Turn<'_>, slot: Slot, key: &(Name, SocketAddr)) {
         let Some(record) = self.members.get(slot) else {
             return;
@@ -168,7 +168,7 @@ impl Swim {
         }
     }
 
-    /// Asks a node that is known whether it is still there: another one has its id.
+    /// Checks whether a known node is still alive, because another node now has its ID.
     pub(super) fn challenge(&mut self, turn: &mut Turn<'_>, name: &str) {
         let known = self.members.by_name(name);
         let Some((slot, record)) = known.filter(|(_, record)| record.is_live()) else {
@@ -187,8 +187,7 @@ impl Swim {
         self.claims.challenges.push(challenge);
     }
 
-    /// Pings a node over a packet and over a stream. Returns the sequence of the ping, and when the
-    /// node has been silent for long enough.
+    /// Pings a node over UDP and TCP. Returns the ping's sequence number and deadline.
     fn ask(&mut self, turn: &mut Turn<'_>, name: &Name, address: SocketAddr) -> (u32, Time) {
         let sequence = self.probes.next_sequence();
         let deadline = turn.now + SILENCE.max(self.config.probe_timeout * 2);
@@ -203,8 +202,8 @@ impl Swim {
         (sequence, deadline)
     }
 
-    /// A ping was answered that was none of a probe: if it was one because of a claim, the newcomer
-    /// stays out, and both sides are told of each other, so that the logs of both name both.
+    /// Handles an ack that belongs to no probe. If it is from the holder of a claimed name, rejects
+    /// the claim and tells each side about the other, so that both log the conflict.
     pub(super) fn known_answered(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         self.claims.end_challenge(sequence);
         let Some(key) = self.claims.find(sequence) else {
@@ -212,7 +211,7 @@ impl Swim {
         };
         let known = self.members.by_name(&key.0);
         let known = known.map(|(_, record)| record.clone());
-        // Where the node was before, others may still believe it to be: that is no conflict.
+        // Peers may still gossip the node's previous address, which is not a conflict.
         let Some(known) = known.filter(|known| known.before.as_deref() != Some(&key.1)) else {
             self.claims.all.remove(&key);
             return;
@@ -241,7 +240,8 @@ impl Swim {
         }
     }
 
-    /// A stream to the node that has a name was refused: the node is gone.
+    /// Handles a refused TCP connection to a name's holder or a challenged node, which means that
+    /// it is gone.
     pub(super) fn known_refused(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         if let Some(key) = self.claims.find(sequence) {
             self.hand_over(turn, &key);
@@ -257,7 +257,7 @@ impl Swim {
         }
     }
 
-    /// Lets those claims hold whose known node has said nothing for long enough.
+    /// Resolves the claims and challenges whose pings have timed out.
     pub(super) fn claim_tick(&mut self, turn: &mut Turn<'_>) {
         self.claims.expire(turn.now);
         while let Some(key) = (self.claims.all.iter()).find_map(|(key, claim)| {
@@ -275,13 +275,13 @@ impl Swim {
         }
     }
 
-    /// Whether another node was refused this name lately, and may still go by it.
+    /// Whether another node was recently denied this name and may still be using it.
     pub(super) fn is_disputed(&self, name: &str) -> bool {
         let mut claims = self.claims.all.values();
         claims.any(|claim| claim.refused && *claim.node.name == *name)
     }
 
-    /// Reconsiders the refused claims on the name of a node that does not answer now.
+    /// Reconsiders the rejected claims on the name of a node that has stopped responding.
     pub(super) fn reconsider(&mut self, turn: &mut Turn<'_>, slot: Slot) {
         let Some(record) = self.members.get(slot) else {
             return;
@@ -301,7 +301,8 @@ impl Swim {
         }
     }
 
-    /// Notes that a node leaves that goes by a disputed name: it may be one that was refused it.
+    /// Withdraws all claims on a disputed name after a leave, which may have come from a rejected
+    /// claimant.
     pub(super) fn withdraw(&mut self, name: &str) {
         let claims = self.claims.all.values_mut();
         for claim in claims.filter(|claim| *claim.node.name == *name) {
@@ -309,7 +310,7 @@ impl Swim {
         }
     }
 
-    /// Gives a name to the node that claims it.
+    /// Transfers a name to its claimant.
     fn hand_over(&mut self, turn: &mut Turn<'_>, key: &(Name, SocketAddr)) {
         let lives = (self.members.by_name(&key.0)).is_some_and(|(_, record)| record.is_live());
         if let Some(claim) = self
@@ -318,8 +319,8 @@ impl Swim {
             .get_mut(key)
             .filter(|it| it.refused && lives)
         {
-            // The known node has answered before, so it may only be restarting. Once the pool calls it
-            // dead, this claim is looked at again.
+            // The holder acked earlier, so it may only be restarting. The claim is reconsidered
+            // once the pool declares it dead.
             claim.waiting = None;
             return;
         }
@@ -331,7 +332,7 @@ impl Swim {
         }
     }
 
-    /// Puts a node in the place of the one that had its name.
+    /// Replaces the holder of a name with `node`.
     fn replace(&mut self, turn: &mut Turn<'_>, slot: Slot, node: &Node, incarnation: u32) {
         let Some(known) = self.members.get(slot) else {
             return;
@@ -350,8 +351,8 @@ impl Swim {
         if incarnation > accused {
             return;
         }
-        // What others still say of the old node must not count against the new one: it is accused, and
-        // answers with an incarnation above that.
+        // Stale gossip about the old node must not count against the new one. Suspect it at the old
+        // incarnation, so that it refutes with a higher one.
         let own = self.own().name.clone();
         let suspect = Message::Suspect(Accusation {
             incarnation: accused,

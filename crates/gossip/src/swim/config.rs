@@ -1,4 +1,4 @@
-//! The timing of a pool.
+//! SWIM timing and limits.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -9,59 +9,59 @@ keys! {
     /// Timing and limits of a pool.
     #[derive(Clone, Debug, PartialEq)]
     pub struct Config {
-        /// Time for all I/O of a stream. LAN 10 s, WAN 30 s.
+        /// Timeout for all I/O on one stream. LAN 10 s, WAN 30 s.
         stream_deadline: Duration = Duration::from_secs(10),
-        /// Nodes that are asked to ping another.
+        /// Number of nodes asked to send an indirect ping.
         indirect_checks: usize = 3,
-        /// Number of times that the agent sends a broadcast, for each digit of the number of
+        /// How many times the agent sends each broadcast, per decimal digit of the number of
         /// members.
         retransmit_multiplier: u32 = 4
             => integer("gossip_lan.retransmit_mult|gossip_wan.retransmit_mult", 1..=100)
                 .shown("Gossip*RetransmitMult"),
-        /// Number of probe intervals until a suspect member counts as dead, for each digit of the
-        /// number of members.
+        /// How many probe intervals pass before a suspect member is declared dead, per decimal
+        /// digit of the number of members.
         suspicion_multiplier: u32 = 4
             => integer("gossip_lan.suspicion_mult|gossip_wan.suspicion_mult", 1..=100)
                 .shown("Gossip*SuspicionMult"),
-        /// How many times longer than that it takes where nobody confirms.
+        /// Factor by which the suspicion timeout is longer while no other node confirms it.
         suspicion_max_multiplier: u32 = 6,
-        /// Time between two push/pulls; zero for none. LAN 30 s, WAN 60 s.
+        /// Interval between push/pulls; zero disables them. LAN 30 s, WAN 60 s.
         push_pull_interval: Duration = Duration::from_secs(30),
-        /// Time between two probes of other members.
+        /// Interval between probes of other members.
         probe_interval: Duration = Duration::from_secs(1)
             => span("gossip_lan.probe_interval|gossip_wan.probe_interval", INTERVALS)
                 .shown_as("Gossip*ProbeInterval", time),
-        /// Time that the agent waits for the answer to a probe before it asks other members to try.
+        /// How long the agent waits for a probe's ack before it asks other members to try.
         probe_timeout: Duration = Duration::from_millis(500)
             => span("gossip_lan.probe_timeout|gossip_wan.probe_timeout", INTERVALS)
                 .shown_as("Gossip*ProbeTimeout", time),
-        /// Time between two rounds of gossip.
+        /// Interval between gossip rounds.
         gossip_interval: Duration = Duration::from_millis(200)
             => span("gossip_lan.gossip_interval|gossip_wan.gossip_interval", INTERVALS)
                 .shown_as("Gossip*GossipInterval", time),
-        /// Number of members that each round of gossip goes to.
+        /// Number of members that each gossip round is sent to.
         gossip_nodes: usize = 3
             => integer("gossip_lan.gossip_nodes|gossip_wan.gossip_nodes", 1..=1_000)
                 .shown("Gossip*GossipNodes"),
-        /// Time for which a dead node is still told of things. LAN 30 s, WAN 60 s.
+        /// How long a dead node still receives gossip. LAN 30 s, WAN 60 s.
         gossip_to_the_dead: Duration = Duration::from_secs(30),
-        /// Octets of a packet before label and encryption, less their overhead.
+        /// Maximum packet payload in bytes, after subtracting the overhead of label and encryption.
         packet_octets_max: usize = 1_400,
-        /// Nodes that are known at most, dead ones too.
+        /// Maximum number of known nodes, including dead ones.
         nodes_max: usize = 65_536,
     }
 }
 
-/// Shortest and longest time between two rounds of a pool.
+/// The valid range of the probe and gossip timers.
 const INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(3_600);
 
 impl Config {
-    /// Gives the timing for one datacenter, which is the default.
+    /// Returns the timing for a LAN pool, which is the default.
     pub fn lan() -> Self {
         Self::default()
     }
 
-    /// Between datacenters.
+    /// Returns the timing for a WAN pool.
     pub fn wan() -> Self {
         Self {
             stream_deadline: Duration::from_secs(30),
@@ -75,7 +75,7 @@ impl Config {
         }
     }
 
-    /// Times that a broadcast is sent in a pool of `nodes`, dead ones that are known included.
+    /// Returns how many times a broadcast is sent in a pool of `nodes`, including known dead ones.
     pub fn transmits_max(&self, nodes: usize) -> u32 {
         let count = nodes.saturating_add(1).max(2);
         let whole = count.ilog10();
@@ -83,13 +83,13 @@ impl Config {
         self.retransmit_multiplier.saturating_mul(digits)
     }
 
-    /// Time between two push/pulls in a pool of `nodes`: each costs as much as there are nodes, so
-    /// large pools take more time. `None` for never.
+    /// Returns the push/pull interval for a pool of `nodes`, or `None` if push/pulls are disabled.
+    /// Their cost is linear in the pool size, so larger pools wait longer.
     pub fn push_pull_every(&self, nodes: usize) -> Option<Duration> {
         if self.push_pull_interval.is_zero() {
             return None;
         }
-        // Grows by one whenever the pool has doubled beyond 32.
+        // The factor grows by one each time the pool doubles beyond 32 nodes.
         let factor = match nodes {
             0..=32 => 1,
             _ => (nodes - 1).ilog2() + 1 - 5 + 1,

@@ -7,82 +7,82 @@ use super::{Node, Room, State, Verdict};
 use crate::actions::{Actions, Time};
 use crate::admission::Refusal;
 
-/// An event about other nodes, for the layer above. Called in the order in which it happened; what
-/// this node does to itself raises none.
+/// An event about another node, for the layer above. Events are delivered in order. Changes that
+/// this node makes to itself raise none.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
-    /// A node came alive that was unknown, dead or gone.
+    /// A node that was unknown, dead or left is now alive.
     Joined(&'a Node),
-    /// This node, a witness, has found out whether another is reachable.
+    /// The fast prober has determined whether a node is reachable.
     Verdict(&'a Verdict),
     /// A node died or left.
     Left(&'a Node),
-    /// A node that is alive says something else of itself.
+    /// A live node's meta or address changed.
     Updated(&'a Node),
     /// Another node uses the name of `known`, from another address. Nothing was changed.
     Conflict {
-        /// The node that has the name.
+        /// The node that holds the name.
         known: &'a Node,
-        /// Where the other one is.
+        /// The other node's address.
         other: SocketAddr,
     },
-    /// A direct ping was answered, with what the other's layer above added.
+    /// A direct ping was acked.
     RoundTrip {
-        /// The node that answered.
+        /// The node that acked.
         node: &'a Node,
-        /// Time between ping and answer.
+        /// The round-trip time.
         time: Duration,
-        /// What its layer above added.
+        /// The payload that the peer's upper layer added to the ack.
         payload: &'a [u8],
     },
-    /// A message of the other's layer above.
+    /// A message for the layer above.
     User {
-        /// Where it came from.
+        /// The sender's address.
         from: SocketAddr,
         /// The message.
         octets: &'a [u8],
     },
-    /// The admission refused a node.
+    /// Admission rejected a node.
     Refused {
-        /// Its name.
+        /// The node's name.
         node: &'a str,
-        /// Where it is.
+        /// The node's address.
         address: SocketAddr,
-        /// Why.
+        /// Why it was rejected.
         refusal: &'a Refusal,
     },
-    /// This node's leave has been sent as often as it will be (or there is no other live node).
+    /// This node's leave has used up its retransmits, or there is no live peer to tell.
     LeaveSpread,
 }
 
-/// The layer above.
+/// The hooks through which SWIM calls the layer above.
 pub trait Delegate {
-    /// Whether a node may be in the pool.
+    /// Checks whether a node may be in the pool.
     ///
     /// # Errors
-    /// Why not; what was said of it is ignored.
+    /// The reason why not. The message about the node is ignored.
     fn may_enter(&mut self, node: &Node, state: State) -> Result<(), Refusal>;
 
-    /// Whether the nodes of the other side of a join may be in one pool with ours.
+    /// Checks whether the nodes on the other side of a join may share a pool with the local ones.
     ///
     /// # Errors
-    /// Why not; the whole exchange is ignored.
+    /// The reason why not. The whole push/pull is ignored.
     fn may_merge(&mut self, nodes: &[(Node, State)]) -> Result<(), Refusal>;
 
-    /// Takes note of what happened.
+    /// Handles an event.
     fn event(&mut self, now: Time, event: Event<'_>, actions: &mut Actions);
 
-    /// Appends what an answer to a ping carries.
+    /// Appends the payload of an ack.
     fn write_ack_payload(&mut self, out: &mut Vec<u8>);
 
-    /// Lets broadcasts of the layer above ride along, in what room is left; each counts as sent
-    /// once more, and is dropped after `transmits_max` times.
+    /// Piggybacks the upper layer's broadcasts in the remaining space of a packet. Each counts as
+    /// one transmit, and is dropped at the retransmit limit.
     fn ride_along(&mut self, room: &mut Room<'_>, transmits_max: u32);
 
     /// Appends the state of the layer above for a push/pull.
     fn write_state(&mut self, join: bool, out: &mut Vec<u8>);
 
-    /// Takes the state of the other's layer above; never empty.
+    /// Merges the state of the peer's upper layer, which is never empty.
     fn merge_state(&mut self, now: Time, join: bool, octets: &[u8], actions: &mut Actions);
 }
 

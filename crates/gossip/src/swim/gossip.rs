@@ -1,4 +1,4 @@
-//! Fills and sends packets, with the broadcasts that fit.
+//! Builds and sends packets, piggybacking as many broadcasts as fit.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,12 +9,12 @@ use super::{LeavePhase, Room, State, Swim};
 use crate::actions::Time;
 use crate::wire::{Message, Versions};
 
-/// The receiver of a packet.
+/// The destination of a packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Receiver {
     pub(super) address: SocketAddr,
-    /// Whether it is a member. Other addresses may be forged and get the bare message, so that this
-    /// node amplifies no flood.
+    /// Whether the destination is a member. Other addresses may be forged, so they get only the
+    /// bare message and this node cannot amplify a flood.
     pub(super) member: bool,
 }
 
@@ -26,7 +26,7 @@ impl Receiver {
 }
 
 impl Swim {
-    /// Sends a message, and with it what fits.
+    /// Sends a message. Packets to members also carry as many broadcasts as fit.
     pub(super) fn send(&mut self, turn: &mut Turn<'_>, to: Receiver, message: &Message<'_>) {
         self.buffers.begin(message);
         if to.member {
@@ -35,7 +35,7 @@ impl Swim {
         self.emit(turn, to.address, false);
     }
 
-    /// Sends a message and a second one, and nothing else, to a node.
+    /// Sends exactly two messages to a node in one packet, without broadcasts.
     pub(super) fn send_both(
         &mut self,
         turn: &mut Turn<'_>,
@@ -54,7 +54,7 @@ impl Swim {
         self.emit(turn, to, checksum);
     }
 
-    /// A round of gossip: some nodes, drawn anew each time, get a packet of what there is to tell.
+    /// Runs a gossip round: sends the pending broadcasts to a few randomly selected nodes.
     pub(super) fn gossip(&mut self, turn: &mut Turn<'_>) {
         if self.leaving == LeavePhase::Telling && !self.members.has_live_others() {
             self.leave_told(turn, true);
@@ -75,22 +75,22 @@ impl Swim {
         }
     }
 
-    /// Draws up to `count` nodes that are alive, but not `except`.
+    /// Selects up to `count` random alive nodes other than `except`.
     pub(super) fn choose_alive(&mut self, now: Time, count: usize, except: Option<Slot>) {
         self.choose(now, count, |slot, record| {
             record.state() == State::Alive && Some(slot) != except
         });
     }
 
-    /// Draws up to `count` nodes that suit into `buffers.chosen`.
+    /// Selects up to `count` random nodes that satisfy the predicate into `buffers.chosen`.
     fn choose(&mut self, now: Time, count: usize, suits: impl Fn(Slot, &Record) -> bool) {
         let draw = (count, now, self.config.gossip_to_the_dead);
         let chosen = &mut self.buffers.chosen;
         self.members.choose(&mut self.random, draw, chosen, suits);
     }
 
-    /// An address as it is meant: old peers say port 0 where they mean the pool's own port. `None`
-    /// if no node can have it.
+    /// Normalizes an address. Old peers send port 0 to mean the pool's own port. Returns `None` if
+    /// no node can have the address.
     pub(super) fn complete(&self, address: SocketAddr) -> Option<SocketAddr> {
         let ip = address.ip().to_canonical();
         let port = match address.port() {
@@ -103,7 +103,7 @@ impl Swim {
         (!nobody).then_some(SocketAddr::new(ip, port))
     }
 
-    /// Collects what rides along with a message of `taken` octets (0 for none).
+    /// Collects the broadcasts that fit beside a message of the given size (0 for no message).
     fn collect(&mut self, turn: &mut Turn<'_>, taken: usize) {
         let transmits_max = self.transmits_max();
         let mut room = Room::new(
@@ -135,7 +135,7 @@ fn takes_checksums(record: &Record) -> bool {
     greatest_version(record) >= 5
 }
 
-/// Greatest version of the protocol that a node understands.
+/// Returns the highest protocol version that a node supports.
 pub(super) fn greatest_version(record: &Record) -> u8 {
     let Versions([_, greatest, ..]) = record.node.versions;
     greatest

@@ -1,5 +1,5 @@
-//! The table of nodes: found by name, drawn at random, probed in turn, sorted by when they died;
-//! each in constant or logarithmic time.
+//! The SWIM node table. It supports lookup by name, random selection, round-robin probing and
+//! ordering by time of death, each in constant or logarithmic time.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
@@ -14,10 +14,10 @@ use super::suspicion::Suspicion;
 use super::{Node, State};
 use crate::actions::Time;
 
-/// Place of a node in the table; another node may have it once that one is forgotten.
+/// A node's index in the table. It is reused after the node is removed.
 pub(super) type Slot = usize;
 
-/// Where this node itself stands.
+/// The slot of the local node.
 pub(super) const OWN: Slot = 0;
 
 /// The protocol's record of a node.
@@ -25,21 +25,21 @@ pub(super) const OWN: Slot = 0;
 pub(super) struct Record {
     pub(super) node: Node,
     pub(super) incarnation: u32,
-    /// Probes one after the other that it has answered over a stream alone.
+    /// Number of consecutive probes that the node acked only over TCP.
     pub(super) streams_only: u8,
-    /// Where it was before it moved, if it did.
+    /// The node's previous address, if it has moved.
     pub(super) before: Option<Box<SocketAddr>>,
     state: State,
-    /// When `state` became what it is.
+    /// When `state` last changed.
     changed: Time,
     suspicion: Option<Box<Suspicion>>,
-    /// Places in `Members::targets` and `Members::ring`.
+    /// The node's index in `Members::targets`, and below its index in `Members::ring`.
     target: Option<usize>,
     turn: Option<usize>,
 }
 
 impl Record {
-    /// Makes a record that counts as dead until an alive message is accepted.
+    /// Creates a record that counts as dead until an alive message is accepted.
     pub(super) fn new(node: Node, now: Time) -> Self {
         Self {
             node,
@@ -58,32 +58,32 @@ impl Record {
         self.state
     }
 
-    /// Whether it takes part: alive or suspect.
+    /// Whether the node is alive or suspect.
     pub(super) fn is_live(&self) -> bool {
         matches!(self.state, State::Alive | State::Suspect)
     }
 
-    /// Whether it has been in its state for longer than `time`.
+    /// Whether the node has been in its state for longer than `time`.
     pub(super) fn is_older(&self, now: Time, time: Duration) -> bool {
         now.saturating_sub(self.changed) > time
     }
 }
 
-/// All nodes that are known, this one first.
+/// All known nodes, with the local node first.
 ///
-/// **Invariant**: `gone` holds exactly the dead and left ones but this node, `suspicions` exactly
-/// the suspects; `targets` holds all others that are live, and of the dead those that were not met
-/// there since they became too old.
+/// **Invariant**: `gone` holds exactly the dead and left nodes other than the local one, and
+/// `suspicions` exactly the suspects. `targets` holds every live peer, plus dead ones until a
+/// selection finds them expired.
 #[derive(Debug, Default)]
 pub(super) struct Members {
     records: Vec<Option<Record>>,
     free: Vec<Slot>,
-    /// Slots by the hash of their names, which only the records hold.
+    /// Slots indexed by name hash. The names themselves are stored only in the records.
     by_name: HashTable<Slot>,
     hasher: RandomState,
-    /// Nodes that gossip may go to, in no order.
+    /// Candidates for gossip, in no particular order.
     targets: Vec<Slot>,
-    /// Nodes that probes go to, in this order from `cursor` on; the dead stand in it too.
+    /// The probe order, starting at `cursor`. Includes dead nodes.
     ring: Vec<Slot>,
     cursor: usize,
     gone: BTreeSet<(Time, Slot)>,
@@ -91,7 +91,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    /// A table of this node alone.
+    /// Creates a table that contains only the local node.
     pub(super) fn new(own: Node, now: Time) -> Self {
         let mut own = Record::new(own, now);
         own.state = State::Alive;
@@ -104,7 +104,7 @@ impl Members {
         members
     }
 
-    /// Makes room for exactly `count` more records.
+    /// Reserves capacity for exactly `count` more records.
     pub(super) fn reserve(&mut self, count: usize) {
         self.records.reserve_exact(count);
         self.targets.reserve_exact(count);
@@ -134,13 +134,13 @@ impl Members {
         self.records.get_mut(slot)?.as_mut()
     }
 
-    /// Node and record of a name.
+    /// Looks up a node's slot and record by name.
     pub(super) fn by_name(&self, name: &str) -> Option<(Slot, &Record)> {
         let slot = self.find(name)?;
         Some((slot, self.get(slot)?))
     }
 
-    /// All records in the order of their slots.
+    /// Iterates over all records in slot order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Record> {
         self.records.iter().flatten()
     }
@@ -152,7 +152,7 @@ impl Members {
             .any(|&slot| self.get(slot).is_some_and(Record::is_live))
     }
 
-    /// Takes in a node that is not known yet, as dead, at a random place of the probe order.
+    /// Inserts a new node as dead, at a random position in the probe order.
     pub(super) fn insert(&mut self, node: Node, now: Time, random: &mut SmallRng) -> Slot {
         let record = Record::new(node, now);
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -168,7 +168,7 @@ impl Members {
         slot
     }
 
-    /// Forgets a node, unless it is this one.
+    /// Removes a node, unless it is the local one.
     pub(super) fn remove(&mut self, slot: Slot) {
         if slot == OWN {
             return;
@@ -189,7 +189,7 @@ impl Members {
         self.free.push(slot);
     }
 
-    /// Forgets the node that has been dead or gone the longest, if there is one.
+    /// Removes the node that has been dead or left the longest. Returns whether there was one.
     pub(super) fn remove_oldest_gone(&mut self) -> bool {
         let oldest = self.gone.first().copied();
         if let Some((_, slot)) = oldest {
@@ -198,7 +198,7 @@ impl Members {
         oldest.is_some()
     }
 
-    /// Sets the state; a change counts from now. Ends a suspicion in any case.
+    /// Sets a node's state and records the time if it changed. Always clears any suspicion.
     pub(super) fn set_state(&mut self, slot: Slot, state: State, now: Time) {
         self.end_suspicion(slot);
         let Some(record) = self.get_mut(slot) else {
@@ -223,7 +223,7 @@ impl Members {
         }
     }
 
-    /// Begins to suspect a node.
+    /// Marks a node as suspect and starts its suspicion timer.
     pub(super) fn suspect(&mut self, slot: Slot, suspicion: Suspicion, now: Time) {
         self.set_state(slot, State::Suspect, now);
         let deadline = suspicion.deadline();
@@ -233,7 +233,8 @@ impl Members {
         }
     }
 
-    /// Whether an accusation by `from` confirms a running suspicion; `None` if none runs.
+    /// Records an accusation by `from`. Returns whether it confirms the suspicion, or `None` if the
+    /// node is not suspect.
     pub(super) fn confirm(&mut self, slot: Slot, from: &str) -> Option<bool> {
         let suspicion = self.get_mut(slot)?.suspicion.as_deref_mut()?;
         let before = suspicion.deadline();
@@ -244,12 +245,12 @@ impl Members {
         Some(counts)
     }
 
-    /// Whose suspicion ends first, and when.
+    /// Returns the deadline and slot of the suspicion that expires first.
     pub(super) fn next_suspicion(&self) -> Option<(Time, Slot)> {
         self.suspicions.first().copied()
     }
 
-    /// Gives all suspects `time` more.
+    /// Extends every suspicion by `time`.
     pub(super) fn postpone_suspicions(&mut self, time: Duration) {
         for (_, slot) in std::mem::take(&mut self.suspicions) {
             let Some(suspicion) = self.get_mut(slot).and_then(|r| r.suspicion.as_deref_mut())
@@ -262,8 +263,8 @@ impl Members {
         }
     }
 
-    /// Draws up to `count` different nodes that suit, into `chosen`. Skips nodes that died longer
-    /// than `dead_for` ago.
+    /// Selects up to `count` distinct random nodes that satisfy the predicate into `chosen`. Skips
+    /// nodes that have been dead for longer than `dead_for`.
     pub(super) fn choose(
         &mut self,
         random: &mut SmallRng,
@@ -273,6 +274,7 @@ impl Members {
     ) {
         chosen.clear();
         let mut met = 0;
+        // A partial Fisher-Yates shuffle, so that no node is visited twice.
         while chosen.len() < count && met < self.targets.len() {
             let pick = random.random_range(met..self.targets.len());
             self.swap_targets(met, pick);
@@ -291,8 +293,8 @@ impl Members {
         }
     }
 
-    /// Whose turn it is to be probed. After a whole round, nodes that have been dead or gone for
-    /// longer than `dead_for` are forgotten, and the order is drawn anew.
+    /// Returns the next node to probe. After each full round, removes nodes that have been dead or
+    /// left for longer than `dead_for` and reshuffles the order.
     pub(super) fn next_turn(
         &mut self,
         random: &mut SmallRng,
@@ -315,7 +317,7 @@ impl Members {
         None
     }
 
-    /// Lets the record in `slot` be found by its name.
+    /// Adds the record in `slot` to the name index.
     fn index(&mut self, slot: Slot) {
         let hash = |slot: &Slot| {
             let record = self.records[*slot].as_ref();
@@ -335,7 +337,7 @@ impl Members {
         for last in (1..self.ring.len()).rev() {
             self.swap_turns(random.random_range(0..=last), last);
         }
-        // A ring of one is in order already, but must know its place.
+        // A ring of one needs no shuffle, but its record still needs its index.
         if self.ring.len() == 1 {
             self.swap_turns(0, 0);
         }
@@ -357,7 +359,7 @@ impl Members {
         }
     }
 
-    /// Closes the gap at `turn` such that no node's turn is skipped or comes twice in this round.
+    /// Removes a ring entry so that no other node is skipped or probed twice in this round.
     fn leave_ring(&mut self, mut turn: usize) {
         if turn < self.cursor {
             self.cursor -= 1;
@@ -465,7 +467,7 @@ mod tests {
             }
             assert_eq!(seen.len(), 19);
             assert!(!seen.contains(&gone));
-            // The dead one's place, should it be the last.
+            // Skip the dead node if it is last in the ring.
             while members.cursor < members.ring.len() {
                 assert_eq!(members.ring[members.cursor], gone);
                 members.cursor += 1;

@@ -1,5 +1,5 @@
-//! Exchange of all that two nodes know, over a stream: at a join, and from time to time so that
-//! what packets have lost comes in the end.
+//! Push/pull: two nodes exchange their full state over a stream. It runs on a join, and
+//! periodically to repair what lost packets missed.
 
 use std::net::SocketAddr;
 
@@ -10,18 +10,18 @@ use super::{Delegate, InputError, Node, State, Swim};
 use crate::actions::{Request, Time};
 use crate::wire::{Accusation, Alive, NodeState, PushPull, StreamMessage, Versions};
 
-/// Fewest new nodes between two push/pulls that count as fast growth.
+/// Minimum number of new nodes between two push/pulls that counts as fast growth.
 const GROWTH_MIN: usize = 16;
-/// In a large pool, growth is fast if one of this many nodes is new.
+/// In a large pool, growth is fast if one in this many nodes is new.
 const GROWTH_SHARE: usize = 8;
-/// Push/pulls that come early after fast growth.
+/// Number of early push/pulls after fast growth.
 const EARLY: u32 = 3;
-/// How many times earlier they come: after about 3 s in a LAN pool of 300.
+/// Divides the interval for early push/pulls, giving about 3 s in a LAN pool of 300.
 const EARLY_FACTOR: u32 = 50;
 
 impl Swim {
-    /// Appends this side of a push/pull, as the content of a stream. With `nodes` false it offers
-    /// no node and no state: a look at the other side that shows nothing of this one.
+    /// Appends the local side of a push/pull to `out`. If `nodes` is false, it contains no nodes
+    /// and no state, so that a peer can be inspected without revealing this node.
     pub fn write_exchange(
         &mut self,
         join: bool,
@@ -50,10 +50,11 @@ impl Swim {
         exchange.encode(out);
     }
 
-    /// Whether what the other side knows may be taken in.
+    /// Checks whether the remote state may be merged.
     ///
     /// # Errors
-    /// A node there speaks other versions, or the other side joins and may not.
+    /// A remote node has incompatible protocol versions, or the peer is joining and is not
+    /// admitted.
     pub fn validate_exchange(
         &self,
         remote: &PushPull<'_>,
@@ -69,7 +70,7 @@ impl Swim {
         Ok(())
     }
 
-    /// Takes in what the other side knows, or nothing of it.
+    /// Merges the remote state, or rejects it as a whole.
     pub(super) fn merge(
         &mut self,
         turn: &mut Turn<'_>,
@@ -95,7 +96,7 @@ impl Swim {
             match State::from_repr(node.state) {
                 Some(State::Alive) => self.alive(turn, &claim(node)),
                 Some(State::Left) => self.dead(turn, &accusation(node.name)),
-                // A node that the other side takes for dead may live: it is given the time to say so.
+                // A node that the peer considers dead may be alive, so give it time to refute.
                 Some(State::Suspect | State::Dead) => self.suspect(turn, &accusation(&own)),
                 None => {}
             }
@@ -107,8 +108,8 @@ impl Swim {
         Ok(())
     }
 
-    /// Brings the next push/pull forward while the pool grows fast. A packet carries five new nodes,
-    /// so gossip alone takes a minute for hundreds that start together.
+    /// Brings the next push/pull forward while the pool grows quickly. A packet carries five new
+    /// nodes, so gossip alone takes a minute when hundreds start together.
     pub(super) fn catch_up(&mut self, now: Time) {
         let (nodes, schedule) = (self.len(), &mut self.schedule);
         if nodes.saturating_sub(schedule.nodes) >= GROWTH_MIN.max(nodes / GROWTH_SHARE) {
@@ -127,7 +128,7 @@ impl Swim {
         }
     }
 
-    /// Opens a stream for the exchange with a random live node.
+    /// Requests a push/pull with a random live node.
     pub(super) fn push_pull(&mut self, turn: &mut Turn<'_>) {
         let every = self.config.push_pull_every(self.len());
         self.schedule.push_pull = every.map(|every| turn.now + every);
@@ -143,9 +144,9 @@ impl Swim {
         }
     }
 
-    /// Whether all nodes of both sides speak versions that all live ones of both sides understand.
+    /// Checks that every node on both sides speaks a version that all alive nodes support.
     fn validate_versions(&self, remote: &[NodeState<'_>]) -> Result<(), InputError> {
-        // A node without versions is not taken in anyhow.
+        // A node without versions is not accepted later anyway.
         let theirs = remote
             .iter()
             .filter(|node| node.versions.0 != [0; 6])
@@ -175,7 +176,7 @@ impl Swim {
         Ok(())
     }
 
-    /// A node of the other side, for the admission.
+    /// Converts a remote node for the admission check.
     fn candidate(&self, node: &NodeState<'_>) -> Option<(Node, State)> {
         let candidate = Node {
             name: node.name.into(),
@@ -187,7 +188,7 @@ impl Swim {
     }
 }
 
-/// Makes the alive message for a node of a push/pull.
+/// Builds the alive message for a node of a push/pull.
 fn claim<'a>(node: &NodeState<'a>) -> Alive<'a> {
     Alive {
         incarnation: node.incarnation,

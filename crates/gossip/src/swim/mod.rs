@@ -1,16 +1,16 @@
-//! The membership protocol: probes, suspicion, dissemination and full-state exchange (SWIM with the
-//! Lifeguard extensions, as memberlist speaks them).
+//! The membership protocol: probes, suspicion, dissemination and push/pull state exchange (SWIM
+//! with the Lifeguard extensions, as in memberlist).
 //!
-//! Pure: time comes in with each input, randomness from a seed, and what is to be done goes out in
-//! [`Actions`]. What the layer above adds goes through [`Delegate`].
+//! The protocol is pure: time arrives with each input, randomness derives from a seed, and side
+//! effects are returned in [`Actions`]. The layer above hooks in through [`Delegate`].
 //!
-//! `rumours` is the state machine of alive, suspect and dead messages, `merge` that of push/pulls;
-//! `probe` detects failures; `claims` decides between two nodes with one name; `witness` reports
-//! unreachable nodes early; `gossip` fills packets. They share `members`, the table of nodes, and
-//! `broadcast`, the queue of what is to be told.
+//! `rumours` handles alive, suspect and dead messages, and `merge` handles push/pulls. `probe`
+//! detects failures, `claims` resolves name conflicts, `witness` reports unreachable nodes early,
+//! and `gossip` fills packets. They share the node table in `members` and the retransmit queue in
+//! `broadcast`.
 //!
-//! **Invariant**: same seed and same inputs give the same actions; no order of a hash table and no
-//! other clock or random source comes into it.
+//! **Invariant**: the same seed and inputs produce the same actions. Nothing depends on hash table
+//! order or on any other clock or random source.
 
 mod broadcast;
 mod claims;
@@ -56,18 +56,18 @@ use witness::WitnessState;
 /// A node's description of itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Node {
-    /// Its name.
+    /// The node's name.
     pub name: Name,
-    /// Where it listens, over UDP and TCP.
+    /// The node's UDP and TCP address.
     pub address: SocketAddr,
-    /// What the layer above says of it.
+    /// Opaque metadata from the layer above.
     pub meta: Arc<[u8]>,
-    /// What it speaks.
+    /// The protocol versions that the node supports.
     pub versions: Versions,
 }
 
 impl Node {
-    /// Makes the message that says that this node lives.
+    /// Builds the alive message for this node.
     fn alive(&self, incarnation: u32) -> Alive<'_> {
         Alive {
             incarnation,
@@ -78,13 +78,13 @@ impl Node {
         }
     }
 
-    /// Names this node as the receiver of an answer.
+    /// Returns this node as the reply address of a ping.
     fn source(&self) -> Source<'_> {
         let (address, node) = (self.address, &*self.name);
         Source { address, node }
     }
 
-    /// Makes this node's ping for `node`.
+    /// Builds a ping from this node to `node`.
     fn ping<'a>(&'a self, node: &'a str, sequence: u32) -> Message<'a> {
         Message::Ping(Ping {
             sequence,
@@ -94,108 +94,109 @@ impl Node {
     }
 }
 
-/// Probe intervals within which any other live node is heard: it answers probes, and sends its own.
+/// Number of probe intervals within which some live peer must be heard, since peers both ack and
+/// send probes.
 const SILENT_PROBES: u32 = 3;
 
-/// An input of the protocol.
+/// An input to the SWIM protocol.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// A message of a packet.
+    /// One message from a packet.
     Packet {
         /// Where the packet came from.
         from: SocketAddr,
         /// The message.
         message: Message<'a>,
     },
-    /// A ping over a stream was answered.
+    /// A TCP ping was acked.
     StreamAck {
-        /// Of the ping.
+        /// The sequence number of the ping.
         sequence: u32,
     },
-    /// A ping over a stream was refused by the host: no process listens where the node was.
+    /// The host refused a TCP ping's connection, so no process listens at the node's address.
     StreamRefused {
-        /// Of the ping.
+        /// The sequence number of the ping.
         sequence: u32,
     },
-    /// The other side of a push/pull, whichever side began it.
+    /// The remote side of a push/pull, whichever side started it.
     Exchange {
         /// The peer's address.
         from: SocketAddr,
-        /// What it knows; `join` as the initiator had it.
+        /// The peer's state, with `join` as set by the initiator.
         remote: PushPull<'a>,
     },
-    /// Time has passed: [`Swim::deadline`] has come.
+    /// [`Swim::deadline`] has been reached.
     Tick,
-    /// This node says something else of itself from now on. Once it leaves, that has no effect.
+    /// Replace this node's meta. Has no effect once the node is leaving.
     Update {
         /// The new meta, at most [`META_OCTETS_MAX`] octets.
         meta: Arc<[u8]>,
     },
-    /// Another node has the id of this one, which may be gone.
+    /// Another node now uses the ID of `node`, so check whether `node` is still alive.
     Challenge {
-        /// Its name.
+        /// The name of the node to check.
         node: &'a str,
     },
-    /// Work for a witness, or the list of witnesses.
+    /// An input for the fast prober.
     Witness(WitnessInput),
-    /// This node goes: it says so, and refutes nothing any more.
+    /// Announce this node's departure and stop refuting.
     Leave,
 }
 
-/// Why an exchange or an update had no effect.
+/// Why a push/pull or an update was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InputError {
-    /// The admission refused the other side of a join.
+    /// Admission rejected the other side of a join.
     #[error("{0}")]
     Refused(#[from] Refusal),
-    /// A node speaks no version that all in the pool speak.
+    /// A node has no protocol version in common with the pool.
     #[error("{0}")]
     Versions(String),
-    /// The meta is longer than peers accept.
+    /// The meta is larger than peers accept.
     #[error("meta has {octets} octets, at most {META_OCTETS_MAX} are allowed")]
     Meta {
-        /// Octets that it has.
+        /// Its size in bytes.
         octets: usize,
     },
 }
 
-/// Whether this node is on its way out.
+/// The progress of this node's departure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LeavePhase {
     No,
-    /// It is still being told.
+    /// The departure is being broadcast.
     Telling,
-    /// It has been told.
+    /// The broadcast has finished.
     Told,
 }
 
-/// When something happens regularly; `None` for never.
+/// The next due times of periodic work; `None` means never.
 #[derive(Clone, Copy, Debug)]
 struct Schedule {
     gossip: Time,
     push_pull: Option<Time>,
-    /// Nodes that were known at the last push/pull of this node.
+    /// Number of known nodes at this node's last push/pull.
     nodes: usize,
-    /// Push/pulls that still come early because the pool has grown fast.
+    /// Remaining push/pulls that run early because the pool has grown quickly.
     early: u32,
 }
 
-/// Buffers that are kept, so that answering a ping allocates nothing.
+/// Reusable buffers, so that acking a ping does not allocate.
 #[derive(Debug, Default)]
 struct Buffers {
-    /// A message being written.
+    /// The message being encoded.
     message: Vec<u8>,
-    /// What the layer above adds to an answer.
+    /// The ack payload from the layer above.
     payload: Vec<u8>,
-    /// What rides along, one after the other, and how long each is.
+    /// The piggybacked broadcasts, concatenated. `lengths` holds the size of each.
     riding: Vec<u8>,
     lengths: Vec<u16>,
-    /// Nodes drawn.
+    /// Randomly selected nodes.
     chosen: Vec<Slot>,
 }
 
 impl Buffers {
-    /// Begins a packet with `message`.
+    /// Starts a new packet with `message`.
     fn begin(&mut self, message: &Message<'_>) {
         self.message.clear();
         message.encode(&mut self.message);
@@ -204,16 +205,16 @@ impl Buffers {
     }
 }
 
-/// How often something went wrong since the start.
+/// Failure counters since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Troubles {
-    /// Probes of this node that got no ack.
+    /// Probes sent by this node that were not acked.
     pub probes_failed: u64,
-    /// Nodes that became suspect, on any node's word.
+    /// Nodes that became suspect, whoever reported them.
     pub suspicions: u64,
 }
 
-/// The protocol of one pool.
+/// The SWIM state machine of one pool.
 #[derive(Debug)]
 pub struct Swim {
     config: Config,
@@ -222,15 +223,15 @@ pub struct Swim {
     probes: Probes,
     claims: Claims,
     witnessing: WitnessState,
-    /// Whether the others say that another node has this one's name.
+    /// Whether peers report that another node holds this node's name.
     displaced: bool,
     schedule: Schedule,
     random: SmallRng,
-    /// How unwell this node thinks it is.
+    /// The Lifeguard local health score; higher is worse.
     score: u32,
     leaving: LeavePhase,
     troubles: Troubles,
-    /// When something strange may be logged again.
+    /// Suppresses warnings about unusual input until this time.
     quiet_until: Time,
     /// When another node was last heard.
     heard: Time,
@@ -238,10 +239,11 @@ pub struct Swim {
 }
 
 impl Swim {
-    /// A pool of one: this node, alive with incarnation 1. All random choices follow from `seed`.
+    /// Creates a pool that contains only this node, alive at incarnation 1. All random choices
+    /// derive from `seed`.
     pub fn new(config: Config, own: Node, seed: u64, now: Time) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
-        // Agents that are started together must not work in step.
+        // Stagger the timers, so that agents started together do not run in lockstep.
         let mut stagger = |interval: Duration| now + interval.mul_f64(random.random());
         let first_probe = stagger(config.probe_interval);
         let schedule = Schedule {
@@ -268,13 +270,14 @@ impl Swim {
             buffers: Buffers::default(),
             config,
         };
-        // The node that it joins passes it on, but only a few times, and the dead may get those.
+        // The joined peer gossips this node too, but only a few times, and dead nodes may get
+        // those.
         swim.say_alive(0);
         swim
     }
 
-    /// Takes `nodes` for alive with incarnation 1, without a broadcast: a simulation starts a large
-    /// pool so. Skips names that are known.
+    /// Adds `nodes` as alive at incarnation 1 without broadcasting, skipping known names. The
+    /// simulator uses this to start a large pool.
     pub fn assume_alive(&mut self, nodes: &[Node], now: Time) {
         self.members.reserve(nodes.len());
         for node in nodes {
@@ -293,10 +296,10 @@ impl Swim {
         self.schedule.push_pull = every.map(|every| now + every.mul_f64(self.random.random()));
     }
 
-    /// Takes one input; what is to be done is appended to `actions`.
+    /// Handles one input and appends the resulting actions to `actions`.
     ///
     /// # Errors
-    /// An exchange or update was refused as a whole. Other inputs do not fail.
+    /// A push/pull or an update was rejected as a whole. Other inputs never fail.
     pub fn handle(
         &mut self,
         now: Time,
@@ -309,7 +312,7 @@ impl Swim {
             delegate,
             actions,
         };
-        // Exchanges do not count: a node may be told to join itself.
+        // Push/pulls do not count as hearing a peer, because a node may be told to join itself.
         if matches!(input, Input::Packet { .. } | Input::StreamAck { .. }) {
             self.heard = now;
         }
@@ -327,7 +330,7 @@ impl Swim {
         Ok(())
     }
 
-    /// When [`Input::Tick`] is due next.
+    /// Returns when the next [`Input::Tick`] is due.
     pub fn deadline(&self) -> Time {
         let regular = self.schedule.gossip.min(self.probes.deadline());
         let others = [
@@ -339,31 +342,33 @@ impl Swim {
         others.into_iter().flatten().fold(regular, Time::min)
     }
 
-    /// This node.
+    /// Returns the local node.
     pub fn own(&self) -> &Node {
         &self.members.own().node
     }
 
-    /// Nodes that are known, dead ones too: what time-outs and retransmits depend on.
+    /// Returns the number of known nodes, including dead ones. Timeouts and retransmits scale with
+    /// it.
     #[expect(clippy::len_without_is_empty, reason = "this node is always known")]
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// All nodes that are known and how they stand, this one first, the others in no particular order.
+    /// Iterates over all known nodes and their states: the local node first, the others in no
+    /// particular order.
     pub fn nodes(&self) -> impl Iterator<Item = (&Node, State)> {
         self.members
             .iter()
             .map(|record| (&record.node, record.state()))
     }
 
-    /// A node that is known, how it stands, and its incarnation.
+    /// Looks up a node, its state and its incarnation by name.
     pub fn find(&self, name: &str) -> Option<(&Node, State, u32)> {
         let (_, record) = self.members.by_name(name)?;
         Some((&record.node, record.state(), record.incarnation))
     }
 
-    /// Forgets a node that is dead or gone: the layer above has reaped it.
+    /// Removes a dead or left node that the layer above has reaped.
     pub fn forget(&mut self, name: &str) {
         if let Some((slot, record)) = self.members.by_name(name)
             && !record.is_live()
@@ -372,36 +377,36 @@ impl Swim {
         }
     }
 
-    /// Whether no node has been heard for several probes. Each node that is alive and not cut off
-    /// from this one would have been by then; none has failed so soon.
+    /// Whether no peer has been heard for several probe intervals. Any live, reachable peer would
+    /// have been heard by then, and none would have been declared failed yet.
     pub fn is_silent(&self, now: Time) -> bool {
         now.saturating_sub(self.heard) > self.config.probe_interval * SILENT_PROBES
     }
 
-    /// Whether a node at `ip` was refused the name of another one that answers.
+    /// Whether a node at `ip` was denied `name` because its current holder still responds.
     pub fn refuses(&self, name: &str, ip: std::net::IpAddr) -> bool {
         let known = self.members.by_name(name);
         let there = known.is_some_and(|(_, record)| record.node.address.ip() == ip);
         !there && self.claims.refuses(name, ip)
     }
 
-    /// Whether the others say that another node has this one's name: what this one says under that
-    /// name would be taken for the other's word.
+    /// Whether peers report that another node holds this node's name. Messages sent under that name
+    /// would be attributed to the other node.
     pub fn is_displaced(&self) -> bool {
         self.displaced
     }
 
-    /// What went wrong since the start.
+    /// Returns the failure counters.
     pub fn troubles(&self) -> Troubles {
         self.troubles
     }
 
-    /// How unwell this node thinks it is: 0 (well) to 7.
+    /// Returns the Lifeguard local health score, from 0 (healthy) to 7.
     pub fn health_score(&self) -> u32 {
         self.score
     }
 
-    /// Times that a broadcast is sent in a pool as large as this one.
+    /// Returns how many times each broadcast is sent at the current pool size.
     pub fn transmits_max(&self) -> u32 {
         self.config.transmits_max(self.len())
     }
@@ -425,7 +430,8 @@ impl Swim {
     fn tick(&mut self, turn: &mut Turn<'_>) {
         let late = turn.now.saturating_sub(self.deadline());
         if late > self.config.probe_interval {
-            // This node has not run. Its pause must not count as the silence of others.
+            // This process was stalled. Extend the deadlines, so that the stall is not blamed on
+            // peers.
             self.members.postpone_suspicions(late);
             self.probes.postpone(late);
             self.claims.postpone(late);
@@ -450,8 +456,8 @@ impl Swim {
         }
     }
 
-    /// Whether something strange may be logged: not more often than every minute, so that a peer
-    /// cannot fill a disk.
+    /// Whether a warning about unusual input may be logged. Limited to once a minute, so that a
+    /// peer cannot fill the disk.
     fn may_log(&mut self, now: Time) -> bool {
         let may = self.quiet_until <= now;
         if may {
@@ -461,7 +467,7 @@ impl Swim {
     }
 }
 
-/// The next of a regular series of times; missed ones are not made up for.
+/// Returns the next due time of a periodic task. Missed runs are skipped.
 fn next(due: Time, interval: Duration, now: Time) -> Time {
     let next = due + interval;
     if next > now { next } else { now + interval }

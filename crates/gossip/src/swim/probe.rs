@@ -1,6 +1,6 @@
-//! Detects failures: one node after the other is pinged; where its answer stays out, others are
-//! asked to ping it, and a stream is tried, before it is suspected. The other way round, this node
-//! answers pings and pings on behalf of nodes that had no answer.
+//! Failure detection. Nodes are pinged in round-robin order. If one does not ack, indirect pings
+//! and a TCP ping are tried before it is suspected. This module also acks pings and relays indirect
+//! pings for other nodes.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -12,54 +12,53 @@ use super::{Event, Name, State, Swim};
 use crate::actions::{Request, Time};
 use crate::wire::{Accusation, Ack, IndirectPing, Message, Ping, Source};
 
-/// Pings on behalf of others that are waited for at a time; the oldest goes for a new one.
+/// Maximum number of relayed pings in flight. The oldest is evicted for a new one.
 const ASKED_MAX: usize = 1_024;
 
-/// Probes in a row that a node answers over streams alone until that is told. One packet gets lost, or
-/// comes late from a busy machine.
+/// Number of consecutive TCP-only acks before a warning is logged. A single packet may just be
+/// lost, or delayed by a busy machine.
 const STREAMS_TOLD: u8 = 3;
 
-/// Versions of the protocol from which on a node answers pings over streams, and says that an
-/// indirect ping has failed.
+/// The first protocol version that supports TCP pings, and below the first that supports nacks.
 pub(super) const STREAM_PING_SINCE: u8 = 3;
 const NACK_SINCE: u8 = 4;
 
-/// The node that is being probed.
+/// The probe in flight.
 #[derive(Clone, Debug)]
 struct Probe {
     name: Name,
     sequence: u32,
     sent: Time,
-    /// When others are asked; `None` once they were.
+    /// When to send the indirect pings; `None` once they have been sent.
     ask_at: Option<Time>,
-    /// Nacks that the helpers should send, and nacks that came.
+    /// Number of nacks that the helpers should send. `nacks` counts those received.
     nacks_expected: u32,
     nacks: u32,
 }
 
-/// A ping on behalf of another node.
+/// A ping sent on behalf of another node.
 #[derive(Clone, Copy, Debug)]
 struct RelayedPing {
-    /// Of this node's ping.
+    /// The sequence number of this node's ping.
     sequence: u32,
-    /// Of the other's, which it expects in the answer.
+    /// The requester's sequence number, which it expects in the ack.
     theirs: u32,
     answer_to: Receiver,
-    /// Whether it wants to be told of a failure.
+    /// Whether the requester wants a nack on failure.
     nack: bool,
     answered: bool,
     expires: Time,
 }
 
-/// All probing: whose turn it is, and what is waited for.
+/// The probe schedule and the pings in flight.
 #[derive(Debug)]
 pub(super) struct Probes {
     running: Option<Probe>,
-    /// The last one that was answered over a stream: the node, and the sequence of the ping.
+    /// The node and sequence number of the last probe that was acked over TCP.
     streamed: Option<(Name, u32)>,
-    /// When the running probe is over, and the next begins.
+    /// When the current probe ends and the next one starts.
     pub(super) next: Time,
-    /// Oldest first; all wait for the same time, and sequences grow.
+    /// Oldest first. All have the same timeout, and their sequence numbers increase.
     asked: VecDeque<RelayedPing>,
     pub(super) sequence: u32,
 }
@@ -109,20 +108,20 @@ impl Probes {
         }
     }
 
-    /// The node that is being probed, and the sequence of the ping.
+    /// Returns the target and sequence number of the probe in flight.
     #[cfg(test)]
     pub(super) fn running(&self) -> Option<(Name, u32)> {
         let running = self.running.as_ref();
         running.map(|probe| (probe.name.clone(), probe.sequence))
     }
 
-    /// Pings on behalf of others that are waited for.
+    /// Returns the number of relayed pings in flight.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> usize {
         self.asked.len()
     }
 
-    /// Ends the running probe, if its ping has this sequence.
+    /// Takes the probe in flight if it has this sequence number.
     fn finish(&mut self, sequence: u32) -> Option<Probe> {
         self.running.take_if(|probe| probe.sequence == sequence)
     }
@@ -132,9 +131,11 @@ impl Probes {
         self.sequence
     }
 
-    /// Finds where a relayed ping's ack goes; `None` if it was passed on already or comes too late.
+    /// Marks a relayed ping as acked, and returns the requester's sequence number and address.
+    /// Returns `None` for a duplicate or late ack.
     fn answer(&mut self, sequence: u32) -> Option<(u32, Receiver)> {
         let first = self.asked.front()?.sequence;
+        // Sequence numbers wrap, so search by distance from the oldest.
         let distance = sequence.wrapping_sub(first);
         let place = (self.asked)
             .binary_search_by_key(&distance, |asked| asked.sequence.wrapping_sub(first))
@@ -146,7 +147,7 @@ impl Probes {
 }
 
 impl Swim {
-    /// Does what is due about probes.
+    /// Runs the probe timers that are due.
     pub(super) fn probe_tick(&mut self, turn: &mut Turn<'_>) {
         while let Some(&asked) = self.probes.asked.front().filter(|a| a.expires <= turn.now) {
             self.probes.asked.pop_front();
@@ -168,9 +169,9 @@ impl Swim {
         }
     }
 
-    /// Pings the node whose turn it is.
+    /// Pings the next node in the probe order.
     fn begin_probe(&mut self, turn: &mut Turn<'_>) {
-        // An unwell node gives others more time, and itself less to do.
+        // Lifeguard: an unhealthy node gives its peers more time and itself less work.
         let interval = self.config.probe_interval * (self.score + 1);
         self.probes.next = turn.now + interval;
         let dead_for = self.config.gossip_to_the_dead;
@@ -194,7 +195,7 @@ impl Swim {
         if state == State::Alive {
             return self.send(turn, Receiver::member(node.address), &ping);
         }
-        // A suspect hears at once of what it is suspected, and can refute.
+        // Send a suspect the suspicion with the ping, so that it can refute immediately.
         let suspect = Message::Suspect(Accusation {
             incarnation,
             node: &node.name,
@@ -203,7 +204,7 @@ impl Swim {
         self.send_both(turn, slot, &ping, &suspect);
     }
 
-    /// The node that is probed has not answered: others are asked to ping it, and a stream is tried.
+    /// Sends indirect pings and a TCP ping after the direct ping has timed out.
     fn ask_others(&mut self, turn: &mut Turn<'_>) {
         let Some(probe) = &self.probes.running else {
             return;
@@ -226,7 +227,8 @@ impl Swim {
         let chosen = &self.buffers.chosen;
         let peers = chosen.iter().filter_map(|&slot| self.members.get(slot));
         let peers = peers.map(|peer| (peer.node.address, greatest_version(peer) >= NACK_SINCE));
-        // A witness is not asked for a nack: a busy server must not make all nodes think they are unwell.
+        // Do not ask the fast prober for a nack: a busy server must not worsen every node's health
+        // score.
         let witness = self.witness_to_tell(slot, chosen).map(|it| (it, false));
         let peers: Vec<_> = peers.chain(witness).collect();
         let mut expected = 0;
@@ -250,7 +252,7 @@ impl Swim {
     /// Handles a probe that got neither a direct nor an indirect ack.
     fn probe_failed(&mut self, turn: &mut Turn<'_>, probe: &Probe) {
         self.troubles.probes_failed += 1;
-        // Missing nacks suggest that the fault is here.
+        // Missing nacks suggest that the problem is local.
         self.worsen(match probe.nacks_expected {
             0 => 1,
             expected => expected.saturating_sub(probe.nacks),
@@ -272,9 +274,10 @@ impl Swim {
         self.suspect(turn, &accusation);
     }
 
-    /// A ping was answered: that of the probe, or one on behalf of another.
+    /// Handles an ack for the current probe, a relayed ping, a name claim or the fast prober.
     pub(super) fn acked(&mut self, turn: &mut Turn<'_>, ack: &Ack<'_>) {
         let running = self.probes.finish(ack.sequence);
+        // A UDP ack that lost the race against the TCP ack still shows that UDP works.
         let late = (self.probes.streamed).take_if(|(_, sequence)| *sequence == ack.sequence);
         let name = running.as_ref().map(|probe| &probe.name);
         if let Some(name) = name.or(late.as_ref().map(|(name, _)| name)) {
@@ -282,6 +285,8 @@ impl Swim {
         }
         if let Some(probe) = running {
             self.score = self.score.saturating_sub(1);
+            // Once indirect pings are out, the ack may have been relayed, so it is not a round-trip
+            // sample.
             if probe.ask_at.is_some()
                 && let Some((_, record)) = self.members.by_name(&probe.name)
             {
@@ -300,7 +305,7 @@ impl Swim {
         }
     }
 
-    /// A ping over a stream was answered.
+    /// Handles the ack of a TCP ping.
     pub(super) fn stream_acked(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         if let Some(probe) = self.probes.finish(sequence) {
             self.score = self.score.saturating_sub(1);
@@ -318,7 +323,7 @@ impl Swim {
         }
     }
 
-    /// Changes how many probes in a row a node has answered over a stream alone; how many it is now.
+    /// Updates a node's count of consecutive TCP-only acks and returns the new count.
     fn count_streams(&mut self, name: &str, change: impl FnOnce(u8) -> u8) -> u8 {
         let slot = self.members.find(name);
         let Some(record) = slot.and_then(|slot| self.members.get_mut(slot)) else {
@@ -328,10 +333,9 @@ impl Swim {
         record.streams_only
     }
 
-    /// The host of the node that is probed says that no process listens there any more. More
-    /// answers will not come, so the node is suspected at once; if it is only being started again,
-    /// it has the same time as any suspect to say so. That the host has answered shows that the
-    /// fault is not here.
+    /// Handles a refused TCP ping, which means that no process listens at the node's address. No
+    /// ack will follow, so the node is suspected immediately. If it is only restarting, it has the
+    /// usual time to refute. The host responded, so the local health score is not affected.
     pub(super) fn stream_refused(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         if let Some(probe) = self.probes.finish(sequence) {
             self.troubles.probes_failed += 1;
@@ -342,7 +346,7 @@ impl Swim {
         }
     }
 
-    /// Answers a ping.
+    /// Acks a ping.
     pub(super) fn pinged(&mut self, turn: &mut Turn<'_>, from: SocketAddr, ping: &Ping<'_>) {
         if !ping.node.is_empty() && *ping.node != *self.own().name {
             return;
@@ -379,8 +383,8 @@ impl Swim {
         });
         let own = self.own().clone();
         let ping = own.ping(ask.node, sequence);
-        // Only a probe names its source. A witness's many requests get no broadcasts, and start no
-        // inquiry: witnesses would ask each other for ever.
+        // Only a regular probe names its source. A fast prober's frequent requests get no
+        // broadcasts and start no probe round, or the probers would trigger each other forever.
         let member = answer_to.member && self.is_at(ask.node, address);
         self.send(turn, Receiver { address, member }, &ping);
         if member {
@@ -388,8 +392,8 @@ impl Swim {
         }
     }
 
-    /// Where an answer goes: to the address that the asker names, if that is a member's, else to
-    /// where the packet came from. So a forged source cannot direct acks at a stranger.
+    /// Chooses where to reply: the source that the sender names if it is a member, otherwise the
+    /// packet's origin. A forged source thus cannot direct acks at a third party.
     fn answer_to(&self, from: SocketAddr, source: Option<Source<'_>>) -> Receiver {
         let named = source.and_then(|source| {
             let address = self.complete(source.address)?;
@@ -401,7 +405,7 @@ impl Swim {
         }
     }
 
-    /// Whether a member of this name is at this address.
+    /// Whether the member with this name has this address.
     fn is_at(&self, name: &str, address: SocketAddr) -> bool {
         let known = self.members.by_name(name);
         known.is_some_and(|(_, record)| record.node.address == address)

@@ -1,28 +1,28 @@
-//! Room in a packet, and the packets that hold more than one message.
+//! Tracks the space left in a packet, and encodes compound packets.
 
 use crate::wire::{COMPOUND, PARTS_MAX};
 
-/// Octets that a compound takes besides its messages: type and count.
+/// Size of a compound header: type and count.
 const COMPOUND_OCTETS: usize = 2;
 
-/// Octets that each message in a compound takes besides itself: its length.
+/// Overhead of each message in a compound: its length prefix.
 pub(crate) const PART_OCTETS: usize = 2;
 
-/// Room that is left in a packet for messages that ride along.
+/// The space left in a packet for piggybacked messages.
 #[derive(Debug)]
 pub struct Room<'b> {
     /// Octets left.
     left: usize,
-    /// Messages that may still be taken.
+    /// Number of messages that may still be added.
     parts_left: usize,
-    /// Taken messages one after the other, and how long each is.
+    /// The added messages, concatenated. `lengths` holds the size of each.
     octets: &'b mut Vec<u8>,
     lengths: &'b mut Vec<u16>,
 }
 
 impl<'b> Room<'b> {
-    /// Room beside a message of `taken` octets (0 for none) in a packet of `octets_max`. Both
-    /// buffers are cleared; then they hold the taken messages and how long each is.
+    /// Creates the budget of a packet that already holds a message of `taken` bytes (0 for none).
+    /// Clears both buffers, which then receive the added messages and their lengths.
     pub fn new(
         octets_max: usize,
         taken: usize,
@@ -40,7 +40,8 @@ impl<'b> Room<'b> {
         }
     }
 
-    /// Takes `message` (with its type octet) if it fits together with its length. Whether it did.
+    /// Adds `message`, which includes its type byte, if it fits with its length prefix. Returns
+    /// whether it did.
     pub fn offer(&mut self, message: &[u8]) -> bool {
         let needed = message.len().saturating_add(PART_OCTETS);
         let Ok(length) = u16::try_from(message.len()) else {
@@ -56,7 +57,7 @@ impl<'b> Room<'b> {
         true
     }
 
-    /// Octets that the longest message may have that is still taken.
+    /// Returns the size of the largest message that still fits.
     pub fn fits(&self) -> usize {
         if self.parts_left == 0 {
             return 0;
@@ -65,8 +66,8 @@ impl<'b> Room<'b> {
     }
 }
 
-/// Appends one packet's payload: `first` (empty for none), and behind it what rides along, as a
-/// compound if that makes more than one message.
+/// Appends a packet's payload: `first` (empty for none), then the piggybacked messages. More than
+/// one message is framed as a compound.
 pub(super) fn write_payload(out: &mut Vec<u8>, first: &[u8], octets: &[u8], lengths: &[u16]) {
     let parts = lengths.len() + usize::from(!first.is_empty());
     if let (2.., Ok(count)) = (parts, u8::try_from(parts)) {

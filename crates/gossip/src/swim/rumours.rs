@@ -1,5 +1,5 @@
-//! Handles alive, suspect and dead messages. The newest incarnation wins, and only the node itself
-//! makes a new one.
+//! Handles alive, suspect and dead messages. The highest incarnation wins, and only a node itself
+//! may increase its incarnation.
 
 use std::sync::Arc;
 
@@ -10,19 +10,19 @@ use super::{Bounds, Event, InputError, LeavePhase, META_OCTETS_MAX, Node, State,
 use crate::actions::Time;
 use crate::wire::{Accusation, Alive, Message, Versions, is_name};
 
-/// Incarnations above all that a peer may claim at will: the room that a node has to refute even
-/// the greatest claim.
+/// The range of incarnations reserved above anything a peer may claim freely, so that a node can
+/// refute even the highest claim.
 const ROOM: u32 = 1 << 20;
 
-/// Greatest incarnation that a peer may claim of a node. A claim below it is refuted however far it
-/// is ahead: others may believe it, and a node that does not refute it is dead to them.
+/// The highest incarnation that a peer may claim for a node. Lower claims are refuted however far
+/// ahead they are, because others may believe them and would consider the node dead.
 const CLAIM_MAX: u32 = u32::MAX - ROOM;
 
-/// How far a claim in that room may be ahead of what is known. Only an attack leads there, and the
-/// node itself goes on in steps of one.
+/// How far a claim within the reserved range may exceed the known incarnation. Only an attack leads
+/// there, and the node itself advances in steps of one.
 const STEP_MAX: u32 = 1_024;
 
-/// How unwell a node may think it is.
+/// The worst Lifeguard local health score.
 const SCORE_MAX: u32 = 7;
 
 impl Swim {
@@ -41,7 +41,7 @@ impl Swim {
         if let Some((_, record)) = known {
             moved = record.node.address != address;
             if !moved && !own && alive.incarnation <= record.incarnation {
-                return; // Nothing new, and most of what comes in is this.
+                return; // Nothing new. This is the most common case.
             }
         } else if alive.incarnation == 0 || alive.incarnation > CLAIM_MAX {
             return;
@@ -58,6 +58,7 @@ impl Swim {
         let node = Node {
             name: known.map_or_else(|| alive.node.into(), |(_, r)| r.node.name.clone()),
             address,
+            // Share the stored meta if it is unchanged.
             meta: known
                 .map(|(_, record)| &record.node.meta)
                 .filter(|meta| ***meta == *alive.meta)
@@ -96,7 +97,7 @@ impl Swim {
     }
 
     /// Handles an alive message about this node. Unless it is an echo, it comes from an earlier run
-    /// or another node and must not stand.
+    /// or from another node and must be contested.
     fn alive_own(&mut self, turn: &mut Turn<'_>, alive: &Alive<'_>, moved: bool) {
         let own = self.members.own();
         if moved {
@@ -106,7 +107,7 @@ impl Swim {
             });
             return;
         }
-        // The others know this node by its name, and pass it on.
+        // Peers are gossiping this node's own address under its name.
         self.displaced = false;
         let same = *own.node.meta == *alive.meta && own.node.versions == alive.versions;
         if alive.incarnation < own.incarnation || (alive.incarnation == own.incarnation && same) {
@@ -115,7 +116,8 @@ impl Swim {
         self.refute(alive.incarnation);
     }
 
-    /// Makes room for a node that is not known; `None` if the table is full of live nodes.
+    /// Inserts a new node, evicting a dead or left one if needed. Returns `None` if the table is
+    /// full of live nodes.
     fn enter(&mut self, now: Time, node: &Node) -> Option<Slot> {
         if self.members.len() >= self.config.nodes_max && !self.members.remove_oldest_gone() {
             if self.may_log(now) {
@@ -182,7 +184,7 @@ impl Swim {
         self.reconsider(turn, slot);
     }
 
-    /// Handles a dead message, which is a leave if the node itself sends it.
+    /// Handles a dead message. It is a leave if the node sent it about itself.
     pub(super) fn dead(&mut self, turn: &mut Turn<'_>, accusation: &Accusation<'_>) {
         let Some((slot, record)) = self.accused(turn.now, "dead", accusation) else {
             return;
@@ -192,7 +194,7 @@ impl Swim {
         }
         let leaves = accusation.from == accusation.node;
         if leaves && slot != OWN && self.is_disputed(accusation.node) {
-            // Perhaps the word of the one that was refused the name. Probes soon notice a real leave.
+            // This may come from the rejected claimant. Probes will soon detect a real leave.
             return self.withdraw(accusation.node);
         }
         if slot == OWN && self.leaving == LeavePhase::No {
@@ -210,7 +212,7 @@ impl Swim {
         }
     }
 
-    /// Tells the pool that a node is dead, or that this node leaves. A living node refutes it.
+    /// Broadcasts that a node is dead, or that this node is leaving. A live node will refute it.
     pub(super) fn declare_dead(&mut self, turn: &mut Turn<'_>, slot: Slot) {
         let Some(record) = self.members.get(slot) else {
             return;
@@ -224,7 +226,7 @@ impl Swim {
         self.dead(turn, &accusation);
     }
 
-    /// The record that an accusation is about, if it is about one and not out of date.
+    /// Returns the accused node, unless it is unknown or the accusation is stale or invalid.
     fn accused(
         &mut self,
         now: Time,
@@ -241,8 +243,8 @@ impl Swim {
         Some((slot, self.members.get(slot)?))
     }
 
-    /// Whether an incarnation can be believed. All nodes must judge alike: what one believes and the
-    /// node itself does not, is never refuted.
+    /// Whether an incarnation is plausible. All nodes must use the same rule: a claim that peers
+    /// accept but the accused node ignores would never be refuted.
     fn is_plausible(&mut self, now: Time, slot: Slot, what: &'static str, said: u32) -> bool {
         let Some(record) = self.members.get(slot) else {
             return false;
@@ -258,14 +260,14 @@ impl Swim {
         true
     }
 
-    /// Says that this node lives, with an incarnation above the one that it is accused under.
+    /// Broadcasts an alive message with an incarnation above the accused one.
     fn refute(&mut self, accused: u32) {
         self.worsen(1);
         let own = self.members.own().incarnation;
         self.say_alive(own.max(accused));
     }
 
-    /// Says what this node is, under the incarnation after `after`.
+    /// Advances this node's incarnation to one above `after` and broadcasts its state.
     pub(super) fn say_alive(&mut self, after: u32) {
         let incarnation = after.saturating_add(1);
         if let Some(record) = self.members.get_mut(OWN) {
@@ -275,7 +277,7 @@ impl Swim {
         self.tell(OWN, &Message::Alive(own.alive(incarnation)));
     }
 
-    /// This node says something else of itself.
+    /// Replaces this node's meta and broadcasts it.
     pub(super) fn update(&mut self, meta: Arc<[u8]>) -> Result<(), InputError> {
         if meta.len() > META_OCTETS_MAX {
             let octets = meta.len();
@@ -291,7 +293,7 @@ impl Swim {
         Ok(())
     }
 
-    /// This node goes.
+    /// Starts this node's departure.
     pub(super) fn leave(&mut self, turn: &mut Turn<'_>) {
         if self.leaving != LeavePhase::No {
             return;
@@ -301,7 +303,7 @@ impl Swim {
         self.leave_told(turn, !self.members.has_live_others());
     }
 
-    /// Notes that the leave has been `told`, if it was.
+    /// Completes the departure if its broadcast has finished.
     pub(super) fn leave_told(&mut self, turn: &mut Turn<'_>, told: bool) {
         if told && self.leaving == LeavePhase::Telling {
             self.leaving = LeavePhase::Told;
@@ -309,7 +311,7 @@ impl Swim {
         }
     }
 
-    /// Adds what is said of a node to the queue, in place of what was.
+    /// Queues a broadcast about a node, replacing the previous one.
     fn tell(&mut self, slot: Slot, message: &Message<'_>) {
         let Some(record) = self.members.get(slot) else {
             return;
@@ -320,13 +322,13 @@ impl Swim {
         self.queue.push(Some(name), buffer.as_slice().into());
     }
 
-    /// The name as it is kept already, if it is.
+    /// Returns the table's shared copy of `name` if there is one, to avoid an allocation.
     fn name_of(&self, name: &str) -> super::Name {
         let known = self.members.by_name(name);
         known.map_or_else(|| name.into(), |(_, record)| record.node.name.clone())
     }
 
-    /// This node is less well.
+    /// Worsens the local health score.
     pub(super) fn worsen(&mut self, by: u32) {
         self.score = self.score.saturating_add(by).min(SCORE_MAX);
     }

@@ -1,31 +1,32 @@
-//! How long a suspect has to speak up: the more nodes suspect it independently, the less.
+//! The suspicion timeout, which shrinks as more nodes independently confirm the suspicion.
 //!
-//! A node whose suspicion no other node confirms is probably at fault itself, so it waits six times
-//! as long (Lifeguard).
+//! If no other node confirms a suspicion, the accuser itself is probably at fault, so it waits six
+//! times as long (Lifeguard).
 
 use std::time::Duration;
 
 use super::{Config, Name};
 use crate::actions::Time;
 
-/// Bounds of a suspicion in a pool of a given size.
+/// The bounds of the suspicion timeout for a given pool size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Further accusers that shorten it; 0 where a pool is too small to have them.
+    /// Number of confirmations that shorten the timeout; 0 if the pool is too small to provide
+    /// them.
     pub confirmations: u32,
-    /// Time once all of them have spoken.
+    /// The timeout with all confirmations.
     pub least: Duration,
-    /// Time while none has.
+    /// The timeout without any confirmation.
     pub most: Duration,
 }
 
 impl Bounds {
-    /// For a pool of `nodes`, dead ones that are still known included.
+    /// Computes the bounds for a pool of `nodes`, including known dead ones.
     pub fn new(config: &Config, nodes: usize) -> Self {
         let wanted = config.suspicion_multiplier.saturating_sub(2);
         let others = u32::try_from(nodes.saturating_sub(2)).unwrap_or(u32::MAX);
         let confirmations = if others < wanted { 0 } else { wanted };
-        // Peers cut the scale to three decimals; so do we, to agree on the instant.
+        // Truncate the scale to three decimals as peers do, so that all agree on the deadline.
         let scale = (count(nodes).log10().max(1.0) * 1_000.0).floor() / 1_000.0;
         let least = (config.probe_interval * config.suspicion_multiplier).mul_f64(scale);
         let most = least.saturating_mul(config.suspicion_max_multiplier.max(1));
@@ -36,7 +37,7 @@ impl Bounds {
         }
     }
 
-    /// Time that a suspect has after `confirmed` further accusers.
+    /// Returns the timeout after `confirmed` confirmations.
     pub fn timeout(&self, confirmed: u32) -> Duration {
         if confirmed == 0 {
             return self.most;
@@ -49,7 +50,7 @@ impl Bounds {
     }
 }
 
-/// A number of nodes for a logarithm; at least 1.
+/// Converts a node count to a float of at least 1, for a logarithm.
 fn count(nodes: usize) -> f64 {
     f64::from(u32::try_from(nodes.max(1)).unwrap_or(u32::MAX))
 }
@@ -64,7 +65,7 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    /// Begins now, on the word of `from`.
+    /// Starts a suspicion raised by `from`.
     pub(super) fn new(now: Time, from: Name, bounds: Bounds) -> Self {
         Self {
             started: now,
@@ -73,7 +74,8 @@ impl Suspicion {
         }
     }
 
-    /// Whether the word of `from` counts: it has not spoken yet, and more are wanted.
+    /// Records a confirmation and returns whether it counts: `from` must be a new accuser, and more
+    /// must be needed.
     pub(super) fn confirm(&mut self, from: &str) -> bool {
         let counts = self.confirmed() < self.bounds.confirmations
             && self.accusers.iter().all(|known| **known != *from);
@@ -83,12 +85,12 @@ impl Suspicion {
         counts
     }
 
-    /// When the suspect is dead.
+    /// Returns when the suspect is declared dead.
     pub(super) fn deadline(&self) -> Time {
         self.started + self.bounds.timeout(self.confirmed())
     }
 
-    /// Gives the suspect `time` more.
+    /// Extends the deadline by `time`.
     pub(super) fn postpone(&mut self, time: Duration) {
         self.started += time;
     }

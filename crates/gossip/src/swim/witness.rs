@@ -1,17 +1,21 @@
-//! Finds out within about half a second whether a node is reachable, long before it is declared dead.
+//! Fast probing: determines within about half a second whether a node is reachable, long before
+//! SWIM declares it dead.
 //!
-//! A few nodes of the pool, its servers, are *witnesses*. A node whose probe gets no direct answer
-//! asks a witness too for an indirect ping. That request, a suspicion or a closed connection
-//! starts an *inquiry*: the witness pings the node every 50 ms (a *beat*), directly and through the
-//! other witnesses, and twice over a stream. The first ack ends the inquiry. The node is
-//! unreachable if no ack comes and a majority of the witnesses has missed it.
+//! The servers of the pool act as *probers*. A node whose direct ping times out also asks a prober
+//! for an indirect ping. That request, a suspicion or a closed connection starts a *probe round*:
+//! the prober pings the node every 50 ms (a *beat*), both directly and through the other probers,
+//! and twice over TCP. The first ack ends the round. The node is unreachable if no ack arrives and
+//! a majority of the probers has failed to reach it.
 //!
-//! A witness also pings *awaited* nodes, which were unreachable before, and reports their first ack.
+//! A prober also pings *watched* nodes, which were unreachable before, and reports their first ack.
 //!
-//! **Invariant**: only memberlist's own messages are sent, and no verdict changes the state of a node.
-//! **Invariant**: silence counts only together with a nack, which shows that the witness is not cut off.
-//! In a pool of two it never counts.
-//! **Invariant**: a witness that did not run for several beats begins its inquiries again.
+//! **Invariant**: only standard memberlist messages are sent, and no result changes a node's SWIM
+//! state.
+//!
+//! **Invariant**: silence counts only together with a nack, which shows that the prober is not
+//! partitioned. In a pool of two it never counts.
+//!
+//! **Invariant**: a prober that was stalled for several beats restarts its probe rounds.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -28,52 +32,53 @@ use super::{Event, Name, State, Swim, Verdict};
 use crate::actions::{Request, Time};
 use crate::wire::{IndirectPing, Message, Ping};
 
-/// Beats in one `probe_timeout`, after which a helper sends its nack.
+/// Number of beats in one `probe_timeout`, after which a helper sends its nack.
 const BEATS_OF_TIMEOUT: u32 = 10;
-/// Shortest beat, whatever `probe_timeout` is.
+/// Minimum beat interval, regardless of `probe_timeout`.
 const BEAT_MIN: Duration = Duration::from_millis(50);
-/// Beats at which the helpers are asked. Most inquiries end with the direct ping of beat 0.
+/// Beats that send indirect pings. Most rounds end with the direct ping of beat 0.
 const HELPER_BEATS: RangeInclusive<u32> = 1..=6;
-/// Beats at which a stream is tried: TCP repeats a lost SYN only after the inquiry is over.
+/// Beats that try a TCP ping. There are two because TCP retransmits a lost SYN only after the round
+/// is over.
 const STREAM_BEATS: [u32; 2] = [1, 6];
-/// First beat with a verdict. Where 20 % of all packets are lost, the pings until then miss a living
-/// node about once in ten million inquiries (three witnesses).
+/// The first beat that can report a node unreachable. With 20 % packet loss and three probers, all
+/// earlier pings miss a live node about once in ten million rounds.
 const VERDICT_BEAT: u32 = BEATS_OF_TIMEOUT + 2;
-/// Beat at which an inquiry with too few nacks ends without a verdict.
+/// The beat at which a round with too few nacks ends without a result.
 const LAST_BEAT: u32 = 2 * BEATS_OF_TIMEOUT;
-/// A beat that is late by this many beats shows that this node was starved of CPU.
+/// A beat that is this many intervals late shows that this node was starved of CPU.
 const STARVED_BEATS: u32 = 4;
-/// Inquiries that run at a time. Each holds two streams, and probes need some too.
+/// Maximum number of concurrent rounds. Each holds two streams, and regular probes need some too.
 const RUNNING_MAX: usize = 32;
-/// Inquiries that wait for their turn. Gossip finds further dead nodes by itself.
+/// Maximum number of queued rounds. Regular gossip detects any further dead nodes.
 const QUEUED_MAX: usize = 1_024;
-/// Awaited nodes that one beat pings.
+/// Number of watched nodes pinged per beat.
 const AWAITED_OF_BEAT: usize = 32;
-/// Mean beats between two streams to one awaited node, at least.
+/// Minimum average number of beats between two TCP pings to one watched node.
 const AWAITED_STREAM_BEATS: usize = 4;
-/// Other nodes that help a witness which is the only one.
+/// Number of ordinary nodes used as helpers if there is only one prober.
 const SUBSTITUTES: usize = 2;
 
-/// An input that names the witnesses, or gives one of them work.
+/// An input to the fast prober.
 #[derive(Clone, Debug)]
 pub enum WitnessInput {
-    /// These nodes are the witnesses from now on.
+    /// Replace the set of probers.
     Witnesses(Vec<Name>),
-    /// A connection with the named node has closed. If its host refuses a stream too, it is unreachable at
-    /// once.
+    /// A connection to the named node has closed. If its host also refuses a TCP ping, it is
+    /// immediately unreachable.
     Disconnected(Name),
-    /// These nodes are awaited from now on, each until it answers.
+    /// Replace the set of watched nodes. Each is pinged until it acks.
     Await(Vec<Name>),
 }
 
-/// A node that is pinged, and the sequence of all direct pings to it.
+/// A node being pinged, and the sequence number shared by all direct pings to it.
 #[derive(Clone, Debug)]
 struct Target {
     name: Name,
     sequence: u32,
 }
 
-/// A node that pings the target of an inquiry on behalf of this one.
+/// A node that pings the target of a round on behalf of this one.
 #[derive(Clone, Copy, Debug)]
 struct Helper {
     address: SocketAddr,
@@ -85,9 +90,9 @@ struct Helper {
 #[derive(Debug)]
 struct Inquiry {
     target: Target,
-    /// Whether a connection of the node has closed.
+    /// Whether a connection to the node has closed.
     disconnected: bool,
-    /// The number of its next beat.
+    /// The number of the round's next beat.
     beat: u32,
     helpers: Vec<Helper>,
 }
@@ -102,22 +107,22 @@ impl Inquiry {
     }
 }
 
-/// The witnesses of the pool, and this node's work as one of them.
+/// The probers of the pool, and this node's work if it is one of them.
 #[derive(Debug, Default)]
 pub(super) struct WitnessState {
     witnesses: Vec<Name>,
     running: Vec<Inquiry>,
     queued: VecDeque<Inquiry>,
-    /// In the order in which they are pinged.
+    /// Watched nodes, in the order in which they are pinged.
     awaited: VecDeque<Target>,
     /// `None` while there is no work.
     pub(super) next_beat: Option<Time>,
-    /// Beats so far; selects whose turn it is.
+    /// Number of beats so far, used to rotate through the helpers.
     beats: usize,
 }
 
 impl WitnessState {
-    /// Notes that a helper had no answer.
+    /// Records a helper's nack.
     pub(super) fn nacked(&mut self, sequence: u32) {
         let mut helpers = self.running.iter_mut().flat_map(|it| &mut it.helpers);
         if let Some(helper) = helpers.find(|helper| helper.sequence == sequence) {
@@ -125,7 +130,7 @@ impl WitnessState {
         }
     }
 
-    /// Ends the inquiry, or the wait, that an ack belongs to.
+    /// Ends the probe round or the watch that an ack belongs to.
     pub(super) fn acked(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         self.running.retain(|it| !it.has_sequence(sequence));
         let place = self.awaited.iter().position(|it| it.sequence == sequence);
@@ -134,8 +139,8 @@ impl WitnessState {
         }
     }
 
-    /// Takes a refused stream. It proves nothing without a closed connection: a packet filter of this
-    /// host may refuse all streams.
+    /// Handles a refused TCP ping. Without a closed connection it proves nothing, because a local
+    /// packet filter may refuse all streams.
     pub(super) fn refused(&mut self, turn: &mut Turn<'_>, sequence: u32) {
         let proven = |it: &Inquiry| it.disconnected && it.target.sequence == sequence;
         if let Some(place) = self.running.iter().position(proven) {
@@ -143,7 +148,7 @@ impl WitnessState {
         }
     }
 
-    /// Nacks that make a majority of the witnesses together with this one; at least one.
+    /// Returns how many nacks form a majority of the probers together with this one; at least one.
     fn nacks_needed(&self) -> usize {
         (self.witnesses.len() / 2).max(1)
     }
@@ -163,23 +168,23 @@ impl Swim {
         }
     }
 
-    /// Starts an inquiry about a node that has missed a ping, if this node is a witness.
+    /// Starts a probe round for a node that has missed a ping, if this node is a prober.
     pub(super) fn inquire(&mut self, now: Time, name: &str) {
-        // Every suspect has had an inquiry. Further ones must not delay those about new nodes.
+        // Every suspect has had a round already. Repeats must not delay the rounds for other nodes.
         let is_suspect = matches!(self.find(name), Some((_, State::Suspect, _)));
         if !is_suspect || self.witnessing.queued.is_empty() {
             self.queue_inquiry(now, name, false);
         }
     }
 
-    /// Chooses the witness that is told that `target` has missed a ping. `None` if one of the nodes
-    /// that are `asked` is a witness, or this node is.
+    /// Chooses the prober to notify that `target` has missed a ping. Returns `None` if this node or
+    /// one of the helpers already chosen is a prober.
     pub(super) fn witness_to_tell(&self, target: Slot, asked: &[Slot]) -> Option<SocketAddr> {
         let others = self.other_witnesses(target);
         if self.is_witness() || others.iter().any(|slot| asked.contains(slot)) {
             return None;
         }
-        // Sequences begin at a random number, which spreads the nodes over the witnesses.
+        // Sequence numbers start at a random value, which spreads the nodes across the probers.
         self.address_in_turn(&others, usize::try_from(self.probes.sequence).ok()?)
     }
 
@@ -190,7 +195,8 @@ impl Swim {
         };
         let mut running = std::mem::take(&mut self.witnessing.running);
         if turn.now > due + self.beat() * STARVED_BEATS {
-            // Acks may still wait in the socket, or the whole host has stood still.
+            // Restart the rounds: acks may still be in the socket, or the whole host may have been
+            // paused.
             for inquiry in &mut running {
                 inquiry.beat = 0;
             }
@@ -208,7 +214,7 @@ impl Swim {
         work.beats = work.beats.wrapping_add(1);
     }
 
-    /// Queues an inquiry about a live node, unless there is one or this node is no witness.
+    /// Queues a round for a live node, unless it already has one or this node is not a prober.
     fn queue_inquiry(&mut self, now: Time, name: &str, disconnected: bool) {
         let Some((slot, record)) = self.members.by_name(name) else {
             return;
@@ -231,14 +237,14 @@ impl Swim {
             beat: 0,
             helpers: Vec::new(),
         };
-        // A closed connection goes first: its inquiry mostly takes one beat.
+        // Closed connections go first, because their rounds usually take a single beat.
         let place = if disconnected { 0 } else { work.queued.len() };
         work.queued.insert(place, inquiry);
         work.queued.truncate(QUEUED_MAX);
         work.next_beat.get_or_insert(now);
     }
 
-    /// Runs one beat of an inquiry. Returns whether the inquiry goes on.
+    /// Runs one beat of a round. Returns whether the round continues.
     fn advance(&mut self, turn: &mut Turn<'_>, inquiry: &mut Inquiry) -> bool {
         let beat = inquiry.beat;
         inquiry.beat += 1;
@@ -251,7 +257,8 @@ impl Swim {
         }
         self.ping(turn, &inquiry.target, address);
         if beat == 0 && inquiry.disconnected {
-            // A refusal comes at once. A process that is just dying may accept, and refuse the next stream.
+            // A refusal is immediate. A dying process may still accept this stream and refuse the
+            // next.
             self.ping_by_stream(turn, &inquiry.target, 1);
         }
         if STREAM_BEATS.contains(&beat) {
@@ -288,7 +295,7 @@ impl Swim {
         helpers.collect()
     }
 
-    /// Replaces the awaited nodes. Those that stay keep their turn and their sequence.
+    /// Replaces the watched nodes. Those that remain keep their position and sequence number.
     fn await_nodes(&mut self, now: Time, names: Vec<Name>) {
         let work = &mut self.witnessing;
         let mut new: HashSet<Name> = names.iter().cloned().collect();
@@ -300,7 +307,7 @@ impl Swim {
         }
     }
 
-    /// Pings the awaited nodes whose turn it is, directly and through one other witness.
+    /// Pings the next batch of watched nodes, directly and through one other prober.
     fn ping_awaited(&mut self, turn: &mut Turn<'_>) {
         let awaited = &mut self.witnessing.awaited;
         let batch: Vec<_> = awaited.iter().take(AWAITED_OF_BEAT).cloned().collect();
@@ -316,7 +323,7 @@ impl Swim {
                 self.send_bare(turn, helper, &request);
             }
         }
-        // One stream a beat at most, for nodes that UDP does not reach.
+        // Open at most one stream per beat, for nodes that UDP does not reach.
         let lots = batch.len().max(AWAITED_STREAM_BEATS);
         if let Some(target) = batch.get(self.random.random_range(0..lots)) {
             self.ping_by_stream(turn, target, BEATS_OF_TIMEOUT);
@@ -345,13 +352,13 @@ impl Swim {
         }
     }
 
-    /// Sends a message without broadcasts: they would use up their transmissions on a dead node.
+    /// Sends a message without broadcasts, which would waste their retransmits on a dead node.
     fn send_bare(&mut self, turn: &mut Turn<'_>, address: SocketAddr, message: &Message<'_>) {
         let member = false;
         self.send(turn, Receiver { address, member }, message);
     }
 
-    /// Finds a target's slot and present address; `None` once it is dead or has left.
+    /// Returns a target's slot and current address, or `None` once it is dead or has left.
     fn locate(&self, target: &Target) -> Option<(Slot, SocketAddr)> {
         let (slot, record) = self.members.by_name(&target.name)?;
         record.is_live().then_some((slot, record.node.address))
@@ -361,7 +368,7 @@ impl Swim {
         self.witnessing.witnesses.contains(&self.own().name)
     }
 
-    /// Lists the live witnesses but this node and `target`.
+    /// Returns the live probers other than this node and `target`.
     fn other_witnesses(&self, target: Slot) -> Vec<Slot> {
         let names = self.witnessing.witnesses.iter();
         let known = names.filter_map(|name| self.members.by_name(name));
@@ -379,8 +386,8 @@ impl Swim {
     }
 }
 
-/// Makes a witness's request for a ping. It names no source, by which a helper tells it from the
-/// request of a probe and starts no inquiry of its own.
+/// Builds a prober's indirect ping. It names no source, which is how a helper distinguishes it from
+/// a regular probe and avoids starting a round of its own.
 fn indirect_ping(target: &Target, address: SocketAddr) -> IndirectPing<'_> {
     IndirectPing {
         sequence: target.sequence,

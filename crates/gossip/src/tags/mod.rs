@@ -1,12 +1,12 @@
-//! Writes this agent's tags, and recognises servers by theirs.
+//! Builds this agent's tags, and recognises servers by theirs.
 //!
-//! Consul agents and other herald agents read these tags, so names and forms are theirs. Three are
-//! herald's own: `impl` (`herald/VERSION`) tells herald agents from others, `cmd` tells the
-//! newest command that a server can apply, and [`RAFT_STOPPED`] that it applies none any more.
-//! Others skip what they do not know.
+//! Consul agents read these tags too, so their names and formats follow Consul. Three are specific
+//! to herald: `impl` (`herald/VERSION`) identifies herald agents, `cmd` is the newest command kind
+//! that a server can apply, and [`RAFT_STOPPED`] marks a server that no longer applies commands.
+//! Other agents ignore unknown tags.
 //!
-//! **Invariant**: what others say is text until it has been read here; a member whose tags do not
-//! read as those of a server is none.
+//! **Invariant**: peers' tags are untrusted strings until parsed here. A member whose tags do not
+//! parse as a server's is not a server.
 
 mod server;
 
@@ -16,65 +16,66 @@ use super::node::Tags;
 
 pub use server::{Build, Server};
 
-/// The release of the reference whose features others in a pool may count on; what follows the
-/// colon says whose build it is.
+/// The Consul release whose features peers may rely on. The part after the colon identifies the
+/// build.
 pub const BUILD: &str = "1.8.7:herald";
 
-/// The tag of a server whose Raft has stopped after an error. It goes with a restart.
+/// The tag of a server whose Raft has stopped after an error. A restart clears it.
 pub const RAFT_STOPPED: &str = "raft_stopped";
 
-/// That release alone, as in `1.8.7`.
+/// Returns the Consul release in `BUILD`, such as `1.8.7`.
 pub fn release() -> &'static str {
     let (release, _) = BUILD.split_once(':').unwrap_or((BUILD, ""));
     release
 }
 
-/// Prefix of the tag `impl` where herald runs; its own version follows.
+/// Prefix of the `impl` tag of herald agents. The herald version follows.
 const IMPLEMENTATION: &str = "herald/";
 /// Role of a server.
 const ROLE_SERVER: &str = "consul";
 /// Role of a client agent.
 const ROLE_CLIENT: &str = "node";
-/// Version of the protocol between agents and servers, and the range that is understood.
+/// The current, minimum and maximum version of the protocol between agents and servers.
 const PROTOCOL: [(&str, &str); 3] = [("vsn", "2"), ("vsn_min", "2"), ("vsn_max", "3")];
-/// Version of the protocol between servers that others decide by.
+/// The Raft protocol version advertised to peers.
 const RAFT_VERSION: &str = "3";
 
-/// This agent, as its tags tell of it.
+/// The properties of this agent that its tags advertise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Agent {
-    /// Its node.
+    /// The node name.
     pub node: NodeName,
-    /// The node's id.
+    /// The node ID.
     pub id: NodeId,
     /// Its datacenter.
     pub datacenter: Datacenter,
     /// Version of herald, as in `0.1.0`.
     pub version: String,
-    /// What it says as a server; `None` for a client agent.
+    /// The server tags; `None` for a client agent.
     pub server: Option<AgentServer>,
 }
 
-/// The further tags of a server.
+/// The additional tags of a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AgentServer {
-    /// Port of the servers' protocol. Default 8300.
+    /// The server RPC port. Default 8300.
     pub port: u16,
-    /// Port of the WAN pool, told in the LAN pool; `None` where that pool is off. Default 8302.
+    /// The WAN gossip port, advertised in the LAN pool; `None` if WAN gossip is disabled. Default
+    /// 8302.
     pub wan_join_port: Option<u16>,
-    /// Whether it may lead alone (`bootstrap`).
+    /// Whether the server may elect itself leader (`bootstrap`).
     pub bootstrap: bool,
-    /// Servers that it waits for before a first leader is chosen (`bootstrap_expect`); 0 for none.
+    /// Number of servers to wait for before the first election (`bootstrap_expect`); 0 for none.
     pub expect: u32,
-    /// Whether it tells that its port takes TLS, which agents with authorities of their own use
-    /// then. Default no.
+    /// Whether to advertise that the RPC port accepts TLS, which agents with a configured CA then
+    /// use. Default false.
     pub tls: bool,
-    /// Newest kind of command that it can apply.
+    /// The newest command kind that the server can apply.
     pub commands: u16,
 }
 
 impl Agent {
-    /// What it says in the LAN pool.
+    /// Returns the tags for the LAN pool.
     pub fn lan_tags(&self) -> Tags {
         let Some(server) = &self.server else {
             return self.common(ROLE_CLIENT);
@@ -86,12 +87,12 @@ impl Agent {
         tags
     }
 
-    /// What it says in the WAN pool; `None` for a client agent, which is not in it.
+    /// Returns the tags for the WAN pool, or `None` for a client agent, which is not a member.
     pub fn wan_tags(&self) -> Option<Tags> {
         self.server.as_ref().map(|server| self.server_tags(server))
     }
 
-    /// Its name in the WAN pool: `NODE.DATACENTER`.
+    /// Returns the agent's name in the WAN pool: `NODE.DATACENTER`.
     pub fn wan_name(&self) -> String {
         format!("{}.{}", self.node, self.datacenter)
     }
@@ -137,17 +138,17 @@ impl Agent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum Role {
-    /// Says that it is a server, of any implementation. Whether it can be used as one,
-    /// [`Server::of`] tells.
+    /// The member claims to be a server, of any implementation. [`Server::of`] checks whether it is
+    /// usable as one.
     Server,
     /// A client agent.
     Client,
-    /// Anything else, as a plain serf agent.
+    /// Anything else, such as a plain serf agent.
     Unknown,
 }
 
 impl Role {
-    /// What `tags` say.
+    /// Parses the `role` tag.
     pub fn of(tags: &Tags) -> Self {
         match text(tags, "role") {
             ROLE_SERVER => Self::Server,
@@ -162,18 +163,18 @@ pub fn is_herald(tags: &Tags) -> bool {
     text(tags, "impl").starts_with(IMPLEMENTATION)
 }
 
-/// Whether the member with `tags` says that it is a server, and not one of herald: the two cannot
+/// Whether the member with `tags` claims to be a server but does not run herald. The two cannot
 /// replicate to each other.
 pub fn is_foreign_server(tags: &Tags) -> bool {
     Role::of(tags) == Role::Server && !is_herald(tags)
 }
 
-/// The node id that `member` tells, if it is one.
+/// Returns the node ID in the member's tags, if it is valid.
 pub fn node_id(member: &Member) -> Option<NodeId> {
     text(&member.tags, "id").parse().ok()
 }
 
-/// A tag; empty if it is missing, which means the same everywhere.
+/// Returns the value of a tag. A missing tag is equivalent to an empty one everywhere.
 pub(super) fn text<'t>(tags: &'t Tags, name: &str) -> &'t str {
     tags.get(name).map(String::as_str).unwrap_or_default()
 }

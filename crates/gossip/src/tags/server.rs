@@ -1,4 +1,4 @@
-//! Reading the tags of a server.
+//! Parses the tags of a server.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,55 +7,55 @@ use herald_types::{Datacenter, Member, MemberStatus, NodeId};
 use super::{IMPLEMENTATION, Role, text};
 use crate::node::Tags;
 
-/// A member that can be used as a server, of a LAN or WAN pool.
+/// A member of a LAN or WAN pool that is usable as a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Name in the pool: in the WAN pool with its datacenter at the end.
+    /// The name in the pool. In the WAN pool it ends with the datacenter.
     pub name: String,
-    /// Its node's id, where it tells one.
+    /// The node ID, if advertised.
     pub id: Option<NodeId>,
     /// Its datacenter.
     pub datacenter: Datacenter,
-    /// Where it takes connections of agents and servers.
+    /// The RPC address for agents and other servers.
     pub address: SocketAddr,
-    /// Port of the WAN pool; `None` if it tells none.
+    /// The WAN gossip port, if advertised.
     pub wan_join_port: Option<u16>,
-    /// Whether it may lead alone.
+    /// Whether the server may elect itself leader.
     pub bootstrap: bool,
-    /// Servers that it waits for before a first leader is chosen; 0 for none.
+    /// Number of servers to wait for before the first election; 0 for none.
     pub expect: u32,
-    /// Version that features are decided by.
+    /// The release that determines which features the server has.
     pub build: Build,
-    /// Version of the protocol between agents and servers; below 2 is not spoken any more.
+    /// The version of the protocol between agents and servers. Versions below 2 are obsolete.
     pub protocol: u32,
-    /// Version of the protocol between servers; 0 if it tells none.
+    /// The Raft protocol version, or 0 if not advertised.
     pub raft_version: u32,
-    /// Whether it only reads: it has no vote.
+    /// Whether the server is a non-voting read replica.
     pub read_replica: bool,
-    /// Whether it tells that its port takes TLS.
+    /// Whether the RPC port accepts TLS.
     pub tls: bool,
-    /// What it runs, as in `herald/0.1.0`; empty if it does not say.
+    /// The implementation, such as `herald/0.1.0`; empty if not advertised.
     pub implementation: String,
-    /// Newest kind of command that it can apply; `None` if it tells none.
+    /// The newest command kind that the server can apply, if advertised.
     pub commands: Option<u16>,
-    /// How it stands in the pool.
+    /// The member's status in the pool.
     pub status: MemberStatus,
 }
 
-/// A release, as in `1.8.7`. Releases compare by their age.
+/// A release version, such as `1.8.7`. Older releases compare as less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 #[display("{major}.{minor}.{patch}")]
 pub struct Build {
-    /// First number.
+    /// Major version.
     pub major: u32,
-    /// Second number.
+    /// Minor version.
     pub minor: u32,
-    /// Third number.
+    /// Patch version.
     pub patch: u32,
 }
 
 impl Build {
-    /// The first three numbers with dots between them that stand anywhere in `text`.
+    /// Finds the first `major.minor.patch` anywhere in `text`.
     pub fn find(text: &str) -> Option<Self> {
         let mut rest = text;
         loop {
@@ -73,7 +73,7 @@ impl Build {
     }
 }
 
-/// The numbers that `text` begins with, if they are three with dots between them.
+/// Splits off three dot-separated numbers from the start of `text`.
 fn three_numbers(text: &str) -> Option<[&str; 3]> {
     let (major, rest) = digits(text)?;
     let (minor, rest) = digits(rest.strip_prefix('.')?)?;
@@ -81,7 +81,7 @@ fn three_numbers(text: &str) -> Option<[&str; 3]> {
     Some([major, minor, patch])
 }
 
-/// The digits that `text` begins with, at least one, and what follows them.
+/// Splits `text` into its leading digits, at least one, and the rest.
 fn digits(text: &str) -> Option<(&str, &str)> {
     let end = text.find(|letter: char| !letter.is_ascii_digit());
     let (digits, rest) = text.split_at_checked(end.unwrap_or(text.len()))?;
@@ -89,15 +89,15 @@ fn digits(text: &str) -> Option<(&str, &str)> {
 }
 
 impl Server {
-    /// Reads a member; `None` if it is no server, or says something of itself that cannot be read.
+    /// Parses a member's tags. Returns `None` if it is not a server or a tag is malformed.
     ///
-    /// It must have the role, a port, a protocol version, a release and a datacenter; numbers must
-    /// be numbers wherever a server tells them.
+    /// The role, port, protocol version, release and datacenter are required. Any numeric tag that
+    /// is present must parse.
     pub fn of(member: &Member) -> Option<Self> {
         Self::read(&member.name, member.address, &member.tags, member.status)
     }
 
-    /// Reads a node that is no member yet, like [`Server::of`].
+    /// Like [`Server::of`], for a node that is not a member yet.
     pub fn read(name: &str, ip: IpAddr, tags: &Tags, status: MemberStatus) -> Option<Self> {
         if Role::of(tags) != Role::Server || !extras_are_sound(tags) {
             return None;
@@ -122,13 +122,13 @@ impl Server {
         })
     }
 
-    /// Whether it is a server of herald. Others are no peers: nothing is replicated to them, they
-    /// get no entry in the catalog, and a server of herald asks them nothing.
+    /// Whether the server runs herald. Other servers are not peers: they receive no replication,
+    /// get no catalog entry, and are never called by a herald server.
     pub fn is_herald(&self) -> bool {
         self.implementation.starts_with(IMPLEMENTATION)
     }
 
-    /// Name of its node: that in the pool without the datacenter, if that stands at its end.
+    /// Returns the node name: the name in the pool without its datacenter suffix, if any.
     pub fn node(&self) -> &str {
         let node = self.name.strip_suffix(self.datacenter.as_str());
         let node = node.and_then(|node| node.strip_suffix('.'));
@@ -136,7 +136,8 @@ impl Server {
     }
 }
 
-/// A number, `Some(None)` if it is missing and `None` if it is no such number.
+/// Parses an optional numeric tag. Returns `Some(None)` if it is missing and `None` if it is
+/// malformed.
 #[expect(
     clippy::option_option,
     reason = "read with `?`: missing is fine, broken is not"
@@ -148,7 +149,7 @@ fn optional<T: std::str::FromStr>(tags: &Tags, name: &str) -> Option<Option<T>> 
     }
 }
 
-/// Features (`ft_`) are numbers, and addresses in segments (`sl_`) have a port.
+/// Checks that feature tags (`ft_`) are numbers and segment addresses (`sl_`) have a port.
 fn extras_are_sound(tags: &Tags) -> bool {
     tags.iter().all(|(name, value)| {
         if name.starts_with("ft_") {

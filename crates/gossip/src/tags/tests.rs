@@ -41,7 +41,7 @@ fn member(name: &str, tags: Tags) -> Member {
     }
 }
 
-/// What a server of Consul 1.8.7 says, with other tags laid over it; an empty value takes one away.
+/// Returns the tags of a Consul 1.8.7 server with `changes` applied. An empty value removes a tag.
 fn foreign(changes: &[(&str, &str)]) -> Tags {
     let tags = [
         ("acls", "0"),
@@ -146,7 +146,7 @@ fn all_tags_fit_into_what_a_member_may_say() {
             ..server()
         }))
     };
-    // One octet before a text of up to 31, three before longer ones, four at the start.
+    // A string's header is one byte up to length 31 and three beyond. The map's prefix takes four.
     let octets = |text: &String| text.len() + if text.len() < 32 { 1 } else { 3 };
     let tags = own.lan_tags();
     let sum: usize = tags

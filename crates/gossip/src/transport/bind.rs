@@ -6,20 +6,19 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
-/// Ports tried where the system may pick one and UDP finds it taken.
+/// Number of ephemeral ports to try, in case UDP finds the one picked for TCP taken.
 const PORT_TRIES: usize = 64;
 
-/// Streams that the kernel completes before they are accepted.
+/// The TCP listen backlog.
 const BACKLOG: i32 = 256;
 
-/// Octets that the kernel queues of datagrams, where it allows that many: the packets of some
-/// thousand members that answer at once.
+/// The requested UDP receive buffer size: enough for a few thousand members responding at once.
 const RECEIVE_OCTETS: usize = 2 * 1_024 * 1_024;
 
 /// The sockets of a pool.
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    /// Where both listen.
+    /// The address that both are bound to.
     pub(crate) address: SocketAddr,
     /// For packets.
     pub(crate) datagrams: Datagrams,
@@ -27,20 +26,20 @@ pub(crate) struct Sockets {
     pub(crate) listener: TcpListener,
 }
 
-/// The socket for packets.
+/// The UDP socket of a pool.
 #[derive(Debug)]
 pub(crate) struct Datagrams {
     receiver: UdpSocket,
-    /// A second handle of the socket. It never blocks, and what the kernel cannot take at once is
-    /// lost, as packets may be: so sending never waits.
+    /// A second, non-blocking handle to the socket. Sending never waits: a packet that the kernel
+    /// cannot accept immediately is dropped, as UDP allows.
     sender: std::net::UdpSocket,
     is_ipv6: bool,
 }
 
-/// Binds UDP and TCP to `address`; a port of 0 stands for one that is free for both.
+/// Binds UDP and TCP to `address`. Port 0 picks a port that is free for both.
 ///
 /// # Errors
-/// Another program has the port, or the address is not of this machine.
+/// The port is in use, or the address does not belong to this machine.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<Sockets> {
     let mut tries = if address.port() == 0 { PORT_TRIES } else { 1 };
     loop {
@@ -53,21 +52,21 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<Sockets> {
 }
 
 impl Datagrams {
-    /// Waits until a datagram may be there.
+    /// Waits until the socket may be readable.
     pub(crate) async fn ready(&self) -> io::Result<()> {
         self.receiver.readable().await
     }
 
-    /// Takes one datagram into `buffer`, if there is one: its octets and its sender.
+    /// Receives one datagram into `buffer` without waiting. Returns its length and sender.
     pub(crate) fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let (octets, from) = self.receiver.try_recv_from(buffer)?;
         Ok((octets, canonical(from)))
     }
 
-    /// Sends one datagram, if the kernel takes it at once.
+    /// Sends one datagram without waiting.
     pub(crate) fn send(&self, octets: &[u8], to: SocketAddr) -> io::Result<()> {
         let to = match to {
-            // A socket of IPv6 reaches addresses of IPv4 as mapped ones only.
+            // An IPv6 socket reaches IPv4 peers only through mapped addresses.
             SocketAddr::V4(v4) if self.is_ipv6 => {
                 let mapped = v4.ip().to_ipv6_mapped();
                 SocketAddr::V6(SocketAddrV6::new(mapped, v4.port(), 0, 0))
@@ -78,7 +77,7 @@ impl Datagrams {
     }
 }
 
-/// The address as members know it: one of IPv4 that comes mapped into IPv6 is the former.
+/// Converts an IPv4-mapped IPv6 address to IPv4, the form that members use.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -112,7 +111,7 @@ fn bind_both(address: SocketAddr) -> io::Result<Sockets> {
 fn socket(address: SocketAddr, kind: Type, protocol: Protocol) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), kind, Some(protocol))?;
     if address.is_ipv6() {
-        // `::` stands for all addresses of the machine, those of IPv4 too.
+        // Binding `::` covers all addresses of the machine, including IPv4.
         socket.set_only_v6(address.ip() != IpAddr::V6(Ipv6Addr::UNSPECIFIED))?;
     }
     socket.set_nonblocking(true)?;

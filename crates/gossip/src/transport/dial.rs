@@ -1,5 +1,5 @@
-//! Finds and reaches others. What goes wrong is told in the words that operators know from Go
-//! programs: `dial tcp 127.0.0.1:1: connect: connection refused`.
+//! Resolves and connects to peers. Errors use the wording that operators know from Go programs:
+//! `dial tcp 127.0.0.1:1: connect: connection refused`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -9,16 +9,16 @@ use itertools::Itertools;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 
-/// Addresses of one name that are tried at most.
+/// Maximum number of addresses tried for one name.
 const ADDRESSES_MAX: usize = 64;
 
-/// Octets of a target that can be a name with a port.
+/// Maximum length of a target in bytes, including its port.
 const TARGET_OCTETS_MAX: usize = 512;
 
 /// Connects to `address` within `limit`.
 ///
 /// # Errors
-/// Why not, as Go prints it.
+/// The connection failed. The message has Go's format.
 pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
     let connected = timeout(limit, TcpStream::connect(address)).await;
     let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
@@ -29,16 +29,16 @@ pub(crate) async fn dial(address: SocketAddr, limit: Duration) -> io::Result<Tcp
         };
         io::Error::new(error.kind(), format!("dial tcp {address}: {cause}"))
     })?;
-    // One short message each way: nothing is gained by waiting for more.
+    // There is only one message each way, so Nagle's algorithm would only add delay.
     let _ = stream.set_nodelay(true);
     Ok(stream)
 }
 
-/// The addresses that `target` stands for: an address or a name, with a port or without one, for
-/// which `port` stands in. At most 64, each once.
+/// Resolves `target`, an IP address or host name with an optional port that defaults to `port`.
+/// Returns at most 64 distinct addresses.
 ///
 /// # Errors
-/// It is no target, or the name is not known.
+/// The target is malformed, or the name does not resolve.
 pub(crate) async fn resolve(
     target: &str,
     port: u16,
@@ -60,7 +60,8 @@ pub(crate) async fn resolve(
     Ok(addresses)
 }
 
-/// Host and port of `10.0.0.1`, `10.0.0.1:8301`, `::1`, `[::1]`, `[::1]:8301`, `name`, `name:8301`.
+/// Splits a target into host and port: `10.0.0.1`, `10.0.0.1:8301`, `::1`, `[::1]`, `[::1]:8301`,
+/// `name` or `name:8301`.
 fn split(target: &str, port: u16) -> Result<(&str, u16), String> {
     if target.is_empty() || target.len() > TARGET_OCTETS_MAX {
         return Err(format!("address {target:?}: missing host"));
@@ -88,7 +89,7 @@ fn split(target: &str, port: u16) -> Result<(&str, u16), String> {
     }
 }
 
-/// The text of the system's error without its number, in lower case.
+/// Formats an OS error as Go does: without its number, and starting in lower case.
 pub(super) fn reason(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
@@ -101,8 +102,7 @@ pub(super) fn reason(error: &io::Error) -> String {
 
 fn lookup_reason(error: &io::Error) -> String {
     let text = error.to_string();
-    // The resolver of the system has a text for each of its errors, of which these two mean that
-    // the name does not exist.
+    // These two messages of the system resolver mean that the name does not exist.
     if ["Name or service not known", "No address associated"]
         .iter()
         .any(|unknown| text.contains(unknown))

@@ -1,8 +1,7 @@
-//! Sockets of a pool: one UDP socket and one TCP listener on the same port, and what happens on a
-//! stream until its one message is whole.
+//! The sockets of a pool: a UDP socket and a TCP listener on the same port, and the reading and
+//! writing of a stream's single message.
 //!
-//! Leaves the meaning of messages to the layers above it, and the layers around them to
-//! [`super::wire`].
+//! The protocol layers interpret the messages, and [`super::wire`] handles their framing.
 
 mod bind;
 mod dial;

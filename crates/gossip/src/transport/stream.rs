@@ -1,8 +1,8 @@
-//! One message of a stream, read until it is whole or written: senders do not half-close, so its
-//! end follows from what it holds.
+//! Reads or writes the single message of a stream. Senders do not half-close, so the end of a
+//! message is determined from its content.
 //!
-//! The caller bounds the time. [`Assembler`] bounds the memory of one stream, this file that of all
-//! streams of a pool.
+//! The caller enforces the timeout. [`Assembler`] bounds the memory of one stream, and this module
+//! bounds the total across a pool's streams.
 
 use std::io;
 use std::sync::Arc;
@@ -16,29 +16,29 @@ use super::dial::reason;
 use crate::keyring::Keyring;
 use crate::wire::{Assembler, DropReason, Settings, StreamMessage, seal_stream};
 
-/// Octets that one read takes at most.
+/// Size of the read buffer.
 const READ_OCTETS: usize = 8 * 1_024;
 
-/// Octets of messages that arrive or wait to be taken in, unwrapped, over all streams of a pool: a
-/// few members may send the largest there can be, but 128 strangers together cannot take the memory
-/// of the machine.
+/// Maximum bytes buffered across all streams of a pool, counting both received and decoded data. A
+/// few members can send the largest possible message, but 128 untrusted peers cannot exhaust the
+/// machine's memory.
 const HELD_OCTETS_MAX: usize = 128 * 1_024 * 1_024;
 
-/// Why a stream ended without its message.
+/// Why no message could be read from a stream.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
-    /// The other side closed, or the network failed.
+    /// The peer closed the stream, or the network failed.
     #[error("{}", reason(.0))]
     Io(#[from] io::Error),
-    /// What came is no message: the other side is told so.
+    /// The data is not a valid message. The peer is told so.
     #[error(transparent)]
     Dropped(#[from] DropReason),
-    /// All streams together hold too much: the other side is told so.
+    /// The pool's streams have exceeded their memory budget. The peer is told so.
     #[error("streams hold more than {HELD_OCTETS_MAX} octets")]
     Memory,
 }
 
-/// How the streams of a pool are wrapped. Clones share it.
+/// Reads and writes the streams of a pool. Clones share the keyring and the memory budget.
 #[derive(Clone, Debug)]
 pub(crate) struct Streams {
     settings: Settings,
@@ -47,7 +47,7 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
-    /// With these settings and, if there are any, the keys of the time.
+    /// Creates a codec that uses whichever keyring is current, if any.
     pub(crate) fn new(settings: Settings, keyring: Arc<ArcSwapOption<Keyring>>) -> Self {
         Self {
             settings,
@@ -56,10 +56,10 @@ impl Streams {
         }
     }
 
-    /// Reads one message; what is given back is its plain content.
+    /// Reads one message and returns its plaintext content.
     ///
     /// # Errors
-    /// It did not become whole.
+    /// The stream ended early, was invalid, or exceeded the memory budget.
     pub(crate) async fn read(&self, stream: &mut TcpStream) -> Result<Content, StreamError> {
         let keyring = self.keyring.load_full();
         let mut assembler = Assembler::new(self.settings.clone(), keyring.as_ref());
@@ -76,7 +76,7 @@ impl Streams {
             held.add(octets)?;
             let arrived = buffer.get(..octets).unwrap_or_default();
             if let Some(content) = assembler.push(arrived)? {
-                // A few octets may stand for very many.
+                // Charge the decoded size too: a few compressed bytes can expand to many.
                 held.add(content.len())?;
                 let octets = content.to_vec();
                 return Ok(Content { octets, held });
@@ -84,10 +84,10 @@ impl Streams {
         }
     }
 
-    /// Writes one message whose plain content is `content`.
+    /// Writes one message with the plaintext `content`.
     ///
     /// # Errors
-    /// The other side closed, or the network failed.
+    /// The peer closed the stream, or the network failed.
     pub(crate) async fn write(&self, stream: &mut TcpStream, content: &[u8]) -> io::Result<()> {
         let keyring = self.keyring.load_full();
         let sealed = seal_stream(content, &self.settings, keyring.as_ref());
@@ -95,7 +95,8 @@ impl Streams {
         stream.flush().await
     }
 
-    /// Tells the other side that its message could not be read.
+    /// Sends the peer an error saying that its message could not be read, and shuts down the
+    /// stream.
     pub(crate) async fn refuse(&self, stream: &mut TcpStream, error: &str) -> io::Result<()> {
         let content = StreamMessage::Error(error).to_octets();
         self.write(stream, &content).await?;
@@ -103,7 +104,7 @@ impl Streams {
     }
 }
 
-/// The plain content of a message; counts towards the bound on all streams until it is dropped.
+/// The plaintext of a message. It counts against the memory budget until it is dropped.
 #[derive(Debug, derive_more::Deref)]
 pub(crate) struct Content {
     #[deref(forward)]

@@ -1,7 +1,7 @@
-//! Streams as they travel, around their plain content: label, encryption, compression.
+//! The framing of streams around their plaintext content: label, encryption and compression.
 //!
-//! A peer does not close its side when it has said all; the end is known from the content.
-//! [`Assembler`] finds it, and refuses what is too long before it is read.
+//! A peer does not close its side after sending, so the end is known only from the content.
+//! [`Assembler`] finds it, and rejects oversized input before buffering it.
 
 use std::sync::Arc;
 
@@ -14,19 +14,19 @@ use super::stream::{LIMITS, PushPullHeader, USER_OCTETS_MAX, read_user_header};
 use super::{DropReason, MessageError, Settings, kind};
 use crate::keyring::Keyring;
 
-/// Octets at most that a stream may have as it travels, if it is encrypted or compressed.
+/// Maximum size on the wire of an encrypted or compressed stream.
 pub const STREAM_OCTETS_MAX: usize = 20 << 20;
 
-/// Octets at most of the plain content of a stream.
+/// Maximum size of a stream's plaintext content.
 pub const CONTENT_OCTETS_MAX: usize = 40 << 20;
 
-/// Octets at most of a message that is not as long as the pool is large.
+/// Maximum size of a message or header that does not grow with the pool.
 const SMALL_OCTETS_MAX: usize = 64 << 10;
 
-/// Octets of the type and the length before what is encrypted.
+/// Size of the type and length that precede the ciphertext.
 const ENCRYPTED_HEAD_OCTETS: usize = 5;
 
-/// Wraps the plain content of a stream.
+/// Frames the plaintext content of a stream with compression, encryption and label, as configured.
 ///
 /// # Panics
 /// The content is longer than 4 GiB.
@@ -45,6 +45,7 @@ pub fn seal_stream(plain: &[u8], settings: &Settings, keyring: Option<&Arc<Keyri
     }
     let length = u32::try_from(content.len() + SEAL_OCTETS)
         .expect("the state of a pool is shorter than 4 GiB");
+    // The type, the length and the label are authenticated but not encrypted.
     let mut along = vec![kind::ENCRYPTED];
     along.extend_from_slice(&length.to_be_bytes());
     out.extend_from_slice(&along);
@@ -53,15 +54,15 @@ pub fn seal_stream(plain: &[u8], settings: &Settings, keyring: Option<&Arc<Keyri
     out
 }
 
-/// Takes one side of a stream as it arrives, until its plain content is complete.
+/// Incrementally decodes one direction of a stream until its plaintext content is complete.
 #[derive(Debug)]
 pub struct Assembler {
     settings: Settings,
     ciphers: Ciphers,
     stage: Stage,
-    /// What has arrived of the layer that is being read; the layers around it are gone.
+    /// The bytes received for the current layer, with the outer layers removed.
     octets: Vec<u8>,
-    /// Whether no more octets can come, as this layer came out of another.
+    /// Whether the buffer is final, because it was unwrapped from an outer layer.
     whole: bool,
 }
 
@@ -77,14 +78,14 @@ enum Stage {
     Dropped(DropReason),
 }
 
-/// How the end of a message is found. All scanners begin behind the type octet.
+/// Finds the end of a message. Every scanner starts after the type byte.
 #[derive(Debug)]
 enum EndScanner {
-    /// It is a single map.
+    /// The message is a single map.
     Map(Scanner),
-    /// A map says what follows.
+    /// A header map announces what follows.
     Head { kind: u8, scanner: Scanner },
-    /// Behind `head_octets` there are nodes, then `user_octets`.
+    /// The header is followed by the nodes, then by the user state.
     Body {
         head_octets: usize,
         nodes: Scanner,
@@ -93,7 +94,7 @@ enum EndScanner {
 }
 
 impl Assembler {
-    /// Waits for the first octet.
+    /// Creates an assembler for a new stream.
     pub fn new(settings: Settings, keyring: Option<&Arc<Keyring>>) -> Self {
         Self {
             settings,
@@ -104,11 +105,11 @@ impl Assembler {
         }
     }
 
-    /// Takes what has arrived. Returns the plain content once it is complete; what arrives after
-    /// that is ignored.
+    /// Adds received bytes. Returns the plaintext content once it is complete, and ignores any
+    /// later input.
     ///
     /// # Errors
-    /// Why the stream is dropped. No more octets can make it good.
+    /// The stream is invalid, and further input cannot fix it.
     pub fn push(&mut self, arrived: &[u8]) -> Result<Option<&[u8]>, DropReason> {
         if !matches!(self.stage, Stage::Complete { .. } | Stage::Dropped(_)) {
             self.octets.extend_from_slice(arrived);
@@ -124,12 +125,12 @@ impl Assembler {
         }
     }
 
-    /// Why a stream is dropped that ends before it is complete.
+    /// Returns the error for a stream that ends before its message is complete.
     pub fn cut() -> DropReason {
         DropReason::Malformed("stream ends inside the message")
     }
 
-    /// Goes from stage to stage until there is no next one yet.
+    /// Advances through the stages until more input is needed.
     fn advance(&mut self) -> Result<(), DropReason> {
         loop {
             let next = match &mut self.stage {
@@ -231,7 +232,7 @@ impl Assembler {
     }
 }
 
-/// The stage for content of which the first octet is there.
+/// Chooses the next stage from the first byte of `content`, if it has arrived.
 fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> {
     let Some(&kind) = content.first() else {
         return Ok(None);
@@ -255,7 +256,7 @@ fn begin(content: &[u8], compressed: bool) -> Result<Option<Stage>, DropReason> 
 }
 
 impl EndScanner {
-    /// The next stage, if `content` has what this one waits for.
+    /// Returns the next stage once `content` holds everything that this scanner needs.
     fn advance(&mut self, content: &[u8]) -> Result<Option<Stage>, MessageError> {
         let body = content.get(1..).unwrap_or_default();
         Ok(match self {
@@ -280,7 +281,8 @@ impl EndScanner {
         })
     }
 
-    /// Reads the head of a message, `octets` long at the beginning of `body`.
+    /// Decodes the header at the start of `body` and returns the scanner for the rest of the
+    /// message.
     fn body(kind: u8, octets: usize, body: &[u8]) -> Result<Self, MessageError> {
         let mut reader = Reader::new(body.get(..octets).unwrap_or_default());
         let (nodes, user_octets) = if kind == kind::USER {

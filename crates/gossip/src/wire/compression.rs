@@ -1,5 +1,5 @@
-//! Compression of packets and streams: LZW as Go's `compress/lzw` has it, with octets as literals
-//! and the least significant bit first.
+//! Compression of packets and streams: LZW as in Go's `compress/lzw`, with 8-bit literals and the
+//! least significant bit first.
 
 use weezl::{BitOrder, LzwStatus, decode, encode};
 
@@ -10,23 +10,23 @@ use super::{MessageError, kind};
 /// Bits of a literal.
 const LITERAL_BITS: u8 = 8;
 
-/// The only algorithm there is.
+/// The ID of the only supported algorithm.
 const LZW: u64 = 0;
 
-/// Octets that room for the output grows by at least.
+/// Minimum size that the output buffer grows to.
 const ROOM_OCTETS_MIN: usize = 4 << 10;
 
-/// Packets below this are sent as they are. Field names occur once in a message, and what wraps
-/// compressed octets takes 15 itself: a ping or an accusation only grows, and so does an ack, whose
-/// coordinate is as good as random. A packet gains from several messages, or from the tags of one;
-/// the shortest that real agents were seen to gain from has 150 octets.
+/// Smaller packets are sent uncompressed. Field names occur only once per message and the
+/// compression header takes 15 bytes, so a ping or an accusation only grows. So does an ack, whose
+/// coordinate is effectively random. Compression helps with several messages or with tags; the
+/// shortest packet from a real agent that was seen to shrink had 150 bytes.
 pub(super) const PACKET_OCTETS_MIN: usize = 100;
 
-/// Octets between the type and the compressed ones: a map with the algorithm, and the length of
-/// the compressed octets in two octets whatever it is.
+/// The bytes after the type byte: a map with the algorithm, up to the data's length, which is
+/// always encoded in two bytes.
 const PACKET_HEAD: &[u8] = b"\x82\xa4Algo\x00\xa3Buf\xda";
 
-/// Writes compressed content; keeps its tables.
+/// An LZW encoder that reuses its tables.
 #[derive(derive_more::Debug)]
 pub(super) struct Deflater(#[debug(skip)] encode::Encoder);
 
@@ -35,7 +35,8 @@ impl Deflater {
         Self(encode::Encoder::new(BitOrder::Lsb, LITERAL_BITS))
     }
 
-    /// Appends `payload` to `out`, compressed if that is shorter. Whether it is.
+    /// Appends `payload` to `out`, compressed if that is shorter. Returns whether it was
+    /// compressed.
     pub(super) fn append_packet(&mut self, payload: &[u8], out: &mut Vec<u8>) -> bool {
         let start = out.len();
         if payload.len() >= PACKET_OCTETS_MIN && self.try_append(payload, out).is_some() {
@@ -46,7 +47,7 @@ impl Deflater {
         false
     }
 
-    /// Gives up as soon as nothing can be gained.
+    /// Appends the compressed payload, giving up as soon as it cannot be shorter than the original.
     fn try_append(&mut self, payload: &[u8], out: &mut Vec<u8>) -> Option<()> {
         let head = 1 + PACKET_HEAD.len() + 2;
         let room = payload.len().checked_sub(head + 1)?;
@@ -65,12 +66,12 @@ impl Deflater {
         Some(())
     }
 
-    /// Octets that are written into `room`; `None` if it is too small.
+    /// Compresses `payload` into the buffer and returns the length, or `None` if it does not fit.
     fn deflate(&mut self, mut payload: &[u8], room: &mut [u8]) -> Option<usize> {
         self.0.reset();
         self.0.finish();
         let mut filled = 0;
-        // The end is written by another call than the one that takes the last octet.
+        // The encoder writes the end code in a later call than the one that consumes the last byte.
         loop {
             let result = self.0.encode_bytes(payload, room.get_mut(filled..)?);
             filled += result.consumed_out;
@@ -84,7 +85,7 @@ impl Deflater {
     }
 }
 
-/// Appends the content of a stream, compressed even if it grows by that.
+/// Appends the content of a stream, compressed even if that makes it larger.
 pub(super) fn append_stream(content: &[u8], out: &mut Vec<u8>) {
     let compressed = encode::Encoder::new(BitOrder::Lsb, LITERAL_BITS)
         .encode(content)
@@ -96,7 +97,7 @@ pub(super) fn append_stream(content: &[u8], out: &mut Vec<u8>) {
     writer.key("Buf").octets(&compressed);
 }
 
-/// Reads what stands behind the type octet of compressed content: the compressed octets.
+/// Decodes the map after the compression type byte and returns the compressed data.
 pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], MessageError> {
     let mut reader = Reader::new(body);
     read_map!(reader {
@@ -109,7 +110,7 @@ pub(super) fn read_compressed(body: &[u8]) -> Result<&[u8], MessageError> {
     Ok(compressed)
 }
 
-/// Reads compressed content; keeps its tables.
+/// An LZW decoder that reuses its tables.
 #[derive(derive_more::Debug)]
 pub(super) struct Inflater(#[debug(skip)] decode::Decoder);
 
@@ -118,11 +119,11 @@ impl Inflater {
         Self(decode::Decoder::new(BitOrder::Lsb, LITERAL_BITS))
     }
 
-    /// Inflates into `room`, which grows as needed and never shrinks, and returns how many octets
-    /// of it are filled.
+    /// Decompresses into the buffer, which grows as needed and never shrinks. Returns the
+    /// decompressed length.
     ///
     /// # Errors
-    /// It is not what the compression writes, is cut, or inflates to more than `octets_max`.
+    /// The data is invalid or truncated, or it expands beyond the limit.
     pub(super) fn inflate(
         &mut self,
         mut compressed: &[u8],
@@ -145,7 +146,7 @@ impl Inflater {
             let full = filled == room.len();
             match status {
                 LzwStatus::Done => return Ok(filled),
-                // One octet beyond the limit is room enough to see that it is exceeded.
+                // Growing to one byte past the limit is enough to detect that it is exceeded.
                 _ if full => {
                     let grown = room.len().saturating_mul(2).max(ROOM_OCTETS_MIN);
                     let grown = grown.min(octets_max.saturating_add(1));
@@ -165,7 +166,8 @@ mod tests {
 
     use super::*;
 
-    /// Packs as for a packet and inflates again; what was written, if it was worth it.
+    /// Compresses as for a packet and checks the round trip. Returns the output if it was
+    /// compressed.
     fn pack(payload: &[u8]) -> Option<Vec<u8>> {
         let mut out = vec![42];
         let packed = Deflater::new().append_packet(payload, &mut out);
@@ -198,7 +200,7 @@ mod tests {
         assert!(pack(&all).is_none());
         assert!(pack(&[7; 99]).is_none());
         assert!(pack(&[]).is_none());
-        // Its compressed octets would be more than the head of a packet can tell.
+        // Its compressed length would not fit in the packet header.
         let noise: Vec<u8> = (0..70_000_u32)
             .flat_map(|number| number.wrapping_mul(2_654_435_761).to_be_bytes())
             .collect();

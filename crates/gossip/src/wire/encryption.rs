@@ -1,7 +1,8 @@
 //! Encryption of packets and streams: AES-GCM with the keys of a pool.
 //!
-//! A sealed message is a version, a nonce of 12 octets, the text, and a tag of 16. Version 1 is the
-//! text as it is. Version 0, which old peers send and herald only reads, pads it to blocks of 16.
+//! An encrypted message consists of a version byte, a 12-byte nonce, the ciphertext and a 16-byte
+//! tag. Version 1 has no padding. Version 0, which old peers send and herald only reads, pads to
+//! 16-byte blocks.
 
 use std::sync::Arc;
 
@@ -20,10 +21,10 @@ const NONCE_OCTETS: usize = 12;
 const TAG_OCTETS: usize = 16;
 const BLOCK_OCTETS: usize = 16;
 
-/// Octets that sealing adds.
+/// Number of bytes that encryption adds.
 pub(super) const SEAL_OCTETS: usize = 1 + NONCE_OCTETS + TAG_OCTETS;
 
-/// A key made ready.
+/// A cipher with its key schedule expanded.
 enum Cipher {
     Aes128(Box<Aes128Gcm>),
     Aes192(Box<AesGcm<Aes192, U12>>),
@@ -41,7 +42,7 @@ impl Cipher {
         }
     }
 
-    /// Decrypts `text` in place, or leaves it as it is if the key is another.
+    /// Decrypts `text` in place. Returns `false` and leaves it unchanged if the key does not match.
     fn open(&self, nonce: [u8; NONCE_OCTETS], along: &[u8], text: &mut [u8], tag: &Tag) -> bool {
         let (nonce, text) = (Nonce::from(nonce), InOutBuf::from(text));
         match self {
@@ -63,25 +64,26 @@ impl Cipher {
     }
 }
 
-/// The keys of a pool made ready, which takes longer than to decrypt a packet; so they are kept
-/// until the keyring is another.
+/// The ciphers for a pool's keys. Building them takes longer than decrypting a packet, so they are
+/// cached until the keyring changes.
 #[derive(Default, derive_more::Debug)]
 #[debug("Ciphers({} keys)", ciphers.len())]
 pub(super) struct Ciphers {
-    /// What they were made of. As it is kept here, no other keyring can have its place in memory.
+    /// The source keyring. Holding it prevents its address from being reused, so comparing pointers
+    /// is safe.
     keyring: Option<Arc<Keyring>>,
     ciphers: Vec<Cipher>,
 }
 
 impl Ciphers {
-    /// Those of `keyring`.
+    /// Builds the ciphers for `keyring`.
     pub(super) fn new(keyring: Option<&Arc<Keyring>>) -> Self {
         let mut ciphers = Self::default();
         ciphers.refresh(keyring);
         ciphers
     }
 
-    /// Makes the keys ready anew if `keyring` is another than before.
+    /// Rebuilds the ciphers if `keyring` has changed.
     pub(super) fn refresh(&mut self, keyring: Option<&Arc<Keyring>>) {
         if self.keyring.as_ref().map(Arc::as_ptr) == keyring.map(Arc::as_ptr) {
             return;
@@ -97,10 +99,10 @@ impl Ciphers {
         self.ciphers.is_empty()
     }
 
-    /// Decrypts `sealed` into `text`, which is cleared first, with whatever key fits.
+    /// Decrypts `sealed` into `text`, which is cleared first, trying each key in turn.
     ///
     /// # Errors
-    /// None does, or the padding is wrong. `text` is of no meaning then.
+    /// No key matches, or the padding is invalid. The content of `text` is then unspecified.
     pub(super) fn open(
         &self,
         along: &[u8],
@@ -126,8 +128,8 @@ impl Ciphers {
         Ok(())
     }
 
-    /// Appends a sealed text to `out`, encrypted by the primary key; `write` appends the text
-    /// itself. Without a key it is sent as it is.
+    /// Appends the plaintext that `write` produces to `out`, encrypted with the primary key.
+    /// Without a key it is appended unencrypted.
     pub(super) fn seal(&self, along: &[u8], out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
         let Some(primary) = self.ciphers.first() else {
             return write(out);
@@ -144,7 +146,7 @@ impl Ciphers {
     }
 }
 
-/// Each octet of padding is the number of them, 1 to a whole block.
+/// Removes PKCS #7 padding: 1 to 16 bytes, each holding the padding's length.
 fn remove_padding(text: &mut Vec<u8>) -> Result<(), DropReason> {
     const PADDING: DropReason = DropReason::Malformed("bad padding");
     let padding = usize::from(*text.last().ok_or(PADDING)?);

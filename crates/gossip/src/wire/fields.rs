@@ -1,4 +1,4 @@
-//! Reads and bounds the fields that several messages have.
+//! Decodes and validates the fields that several messages share.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,18 +6,18 @@ use herald_base::msgpack::{ReadError, Reader, Writer};
 
 use super::{MessageError, Source, Versions};
 
-/// Octets of a node's name at most; a longer one is refused.
+/// Maximum length of a node name in bytes.
 pub const NAME_OCTETS_MAX: usize = 255;
 
-/// Octets that the layer above may say of a node at most.
+/// Maximum size of a node's meta in bytes.
 pub const META_OCTETS_MAX: usize = 512;
 
-/// Whether a node can have this name.
+/// Whether `name` is a valid node name.
 pub(crate) fn is_name(name: &str) -> bool {
     (1..=NAME_OCTETS_MAX).contains(&name.len())
 }
 
-/// A node's name, or nothing.
+/// Reads a node name, which may be empty.
 pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, MessageError> {
     let name = reader.text()?;
     if name.len() > NAME_OCTETS_MAX {
@@ -26,7 +26,7 @@ pub(super) fn name_or_empty<'a>(reader: &mut Reader<'a>) -> Result<&'a str, Mess
     Ok(name)
 }
 
-/// Refuses an empty name.
+/// Rejects an empty name.
 pub(super) fn named(name: &str) -> Result<&str, MessageError> {
     if name.is_empty() {
         return Err(MessageError("node name is empty"));
@@ -34,8 +34,8 @@ pub(super) fn named(name: &str) -> Result<&str, MessageError> {
     Ok(name)
 }
 
-/// Joins a port and an address of 4 or 16 octets. Go writes IPv4 addresses either way, so the mapped
-/// form is the same address.
+/// Builds a socket address from 4 or 16 IP bytes and a port. Go writes IPv4 addresses in either
+/// form, so a mapped address is converted to IPv4.
 pub(crate) fn address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageError> {
     let ip = <[u8; 4]>::try_from(octets).map(IpAddr::from);
     let ip = ip.or_else(|_| <[u8; 16]>::try_from(octets).map(IpAddr::from));
@@ -43,7 +43,7 @@ pub(crate) fn address(octets: &[u8], port: u16) -> Result<SocketAddr, MessageErr
     Ok(SocketAddr::new(ip.to_canonical(), port))
 }
 
-/// Refuses a node's meta if it is too long.
+/// Rejects meta that is too large.
 pub(super) fn meta(octets: &[u8]) -> Result<&[u8], MessageError> {
     if octets.len() > META_OCTETS_MAX {
         return Err(MessageError("meta is longer than 512 octets"));
@@ -51,11 +51,12 @@ pub(super) fn meta(octets: &[u8]) -> Result<&[u8], MessageError> {
     Ok(octets)
 }
 
-/// Versions as six octets or an array of six numbers; `None` if there is nothing. Releases of Go's
-/// encoder differ in how they write a list of octets.
+/// Reads the versions as six bytes or an array of six numbers, since releases of Go's encoder
+/// differ. Returns `None` if the field is empty.
 pub(super) fn versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, MessageError> {
     const LENGTH: MessageError = MessageError("versions must have 6 octets");
     let first = reader.rest().first().copied().unwrap_or_default();
+    // These are the msgpack array markers.
     if !matches!(first, 0x90..=0x9f | 0xdc | 0xdd) {
         return match reader.octets()? {
             [] => Ok(None),
@@ -75,7 +76,7 @@ pub(super) fn versions(reader: &mut Reader<'_>) -> Result<Option<Versions>, Mess
     }
 }
 
-/// The fields of [`Source`] while a map is read.
+/// Collects the fields of [`Source`] while a map is decoded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SourceFields<'a> {
     address: &'a [u8],
@@ -84,7 +85,7 @@ pub(super) struct SourceFields<'a> {
 }
 
 impl<'a> SourceFields<'a> {
-    /// Reads the field `key` if it is one of these.
+    /// Reads the value of `key` if it is a source field. Returns whether it was.
     pub(super) fn read(
         &mut self,
         key: &[u8],
@@ -99,8 +100,8 @@ impl<'a> SourceFields<'a> {
         Ok(true)
     }
 
-    /// An answer can only go to an address with a port: without both there is no source, and the
-    /// answer goes where the packet came from.
+    /// Returns the source if it has both an address and a port. Without one, the reply goes to the
+    /// packet's origin.
     pub(super) fn source(self) -> Result<Option<Source<'a>>, MessageError> {
         if self.address.is_empty() {
             return Ok(None);
@@ -112,12 +113,12 @@ impl<'a> SourceFields<'a> {
 }
 
 impl Source<'_> {
-    /// Pairs that [`Source::write`] writes.
+    /// Returns the number of map entries that [`Source::write`] writes.
     pub(super) fn pairs(source: Option<&Source<'_>>) -> usize {
         source.map_or(0, |source| 2 + usize::from(!source.node.is_empty()))
     }
 
-    /// Writes the fields, which follow each other in every map; an empty name is left out.
+    /// Writes the source fields, which are adjacent in key order. An empty name is omitted.
     pub(super) fn write(&self, writer: &mut Writer<'_>) {
         writer
             .key("SourceAddr")

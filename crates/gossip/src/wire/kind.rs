@@ -1,4 +1,4 @@
-//! First octets of messages and of the layers around them.
+//! The type bytes of messages and framing layers.
 
 pub(super) const PING: u8 = 0;
 pub(super) const INDIRECT_PING: u8 = 1;

@@ -1,7 +1,7 @@
-//! The messages of packets, as memberlist speaks them: an octet for the type, then a map.
+//! The memberlist messages carried in packets: a type byte followed by a msgpack map.
 //!
-//! Maps are read by name, in any order: unknown fields are skipped, missing ones are zero. They are
-//! written with their keys in order, in the old dialect, so that equal messages are equal octets.
+//! Decoding accepts any key order, skips unknown fields and treats missing ones as zero. Encoding
+//! sorts the keys and uses the old msgpack dialect, so equal messages produce equal bytes.
 
 use std::net::SocketAddr;
 
@@ -10,89 +10,90 @@ use herald_base::msgpack::{Reader, Writer, read_map};
 use super::fields::{SourceFields, address, meta, name_or_empty, named, versions};
 use super::{MessageError, kind};
 
-/// Protocol versions of a node: of memberlist (least, greatest, spoken), then of serf.
+/// A node's protocol versions: the minimum, maximum and current version of memberlist, then of
+/// serf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Versions(pub [u8; 6]);
 
 impl Versions {
-    /// What this program speaks.
+    /// The versions that herald supports.
     pub const OWN: Self = Self([1, 5, 2, 2, 5, 4]);
 }
 
-/// One message of a packet, borrowed from it.
+/// One message of a packet, borrowing from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumDiscriminants, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 #[strum_discriminants(name(MessageType), vis(pub(crate)))]
 pub enum Message<'a> {
-    /// Asks a node whether it lives.
+    /// Checks whether a node is alive.
     Ping(Ping<'a>),
     /// Asks a node to ping another.
     IndirectPing(IndirectPing<'a>),
-    /// Answers a ping.
+    /// Acknowledges a ping.
     Ack(Ack<'a>),
-    /// Says that an indirect ping has had no answer.
+    /// Reports that an indirect ping was not acked.
     Nack {
-        /// Of the indirect ping.
+        /// The sequence number of the indirect ping.
         sequence: u32,
     },
-    /// Says that a node may be dead.
+    /// Reports that a node may be dead.
     Suspect(Accusation<'a>),
-    /// Says that a node lives, and where.
+    /// Reports that a node is alive, and its address.
     Alive(Alive<'a>),
-    /// Says that a node is dead, or has left if it says so itself.
+    /// Reports that a node is dead, or that it has left if it is the sender.
     Dead(Accusation<'a>),
-    /// Something of the layer above.
+    /// An opaque message for the layer above.
     User(&'a [u8]),
 }
 
-/// The sender of a ping, to which the answer goes.
+/// The sender of a ping, which receives the ack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Source<'a> {
-    /// Where the answer is to go.
+    /// The address to reply to.
     pub address: SocketAddr,
-    /// Name of the asking node; empty if it does not say.
+    /// The sender's name; may be empty.
     pub node: &'a str,
 }
 
-/// Asks `node` whether it lives.
+/// Checks whether `node` is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ping<'a> {
-    /// Comes back in the answer.
+    /// The sequence number, echoed in the ack.
     pub sequence: u32,
     /// Name of the target; empty matches any receiver.
     pub node: &'a str,
-    /// The sender; old peers do not say.
+    /// The sender. Old peers omit it.
     pub source: Option<Source<'a>>,
 }
 
 /// Asks the receiver to ping `node` at `target`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IndirectPing<'a> {
-    /// Comes back in the answer.
+    /// The sequence number, echoed in the ack.
     pub sequence: u32,
-    /// Where `node` is.
+    /// The address of `node`.
     pub target: SocketAddr,
     /// Name of the target.
     pub node: &'a str,
-    /// Whether the asker wants to be told of a failure.
+    /// Whether the sender wants a nack on failure.
     pub nack: bool,
     /// The sender.
     pub source: Option<Source<'a>>,
 }
 
-/// Answers a ping.
+/// Acknowledges a ping.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack<'a> {
-    /// Of the ping.
+    /// The sequence number of the ping.
     pub sequence: u32,
-    /// What the layer above adds (a coordinate); empty for none.
+    /// Optional data from the layer above (a coordinate).
     pub payload: &'a [u8],
 }
 
-/// Says something of another node.
+/// The body of a suspect or dead message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Accusation<'a> {
-    /// Incarnation that is meant.
+    /// The incarnation that the accusation applies to.
     pub incarnation: u32,
     /// Name of the accused node.
     pub node: &'a str,
@@ -100,26 +101,26 @@ pub struct Accusation<'a> {
     pub from: &'a str,
 }
 
-/// Says that a node lives.
+/// Announces that a node is alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Alive<'a> {
-    /// Grows with each thing that the node says of itself.
+    /// Increases each time the node updates or defends its state.
     pub incarnation: u32,
-    /// Its name.
+    /// The node's name.
     pub node: &'a str,
-    /// Where it listens. A port of 0 means the receiver's own port.
+    /// The node's address. Port 0 means the receiver's own port.
     pub address: SocketAddr,
-    /// What the layer above says of it (tags), at most 512 octets.
+    /// Metadata from the layer above (tags), at most 512 bytes.
     pub meta: &'a [u8],
-    /// What it speaks.
+    /// The protocol versions that the node supports.
     pub versions: Versions,
 }
 
 impl<'a> Message<'a> {
-    /// Reads a whole message: type octet and body. What follows the body is ignored, as peers do.
+    /// Decodes a type byte and body. Trailing bytes are ignored, as peers do.
     ///
     /// # Errors
-    /// It is none, or is beyond a limit.
+    /// The message is malformed or exceeds a limit.
     pub fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
         let (kind, body) = octets
             .split_first()
@@ -142,7 +143,7 @@ impl<'a> Message<'a> {
         })
     }
 
-    /// Appends type octet and body to `out`.
+    /// Appends the type byte and body to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.push(self.kind());
         let writer = &mut Writer::old(out);
@@ -244,7 +245,7 @@ impl<'a> Ack<'a> {
         Ok(Self { sequence, payload })
     }
 
-    /// Writes the body. No payload is nil, as Go writes it.
+    /// Writes the body. An empty payload is encoded as nil, as in Go.
     pub(super) fn encode(&self, writer: &mut Writer<'_>) {
         writer.map(2);
         writer.key("Payload").octets_or_nil(self.payload);
@@ -285,7 +286,7 @@ impl<'a> Alive<'a> {
             b"Vsn" => spoken = versions(reader)?,
         });
         let spoken = spoken.ok_or(MessageError("alive message without versions"))?;
-        // A node that speaks nothing cannot be talked to.
+        // A node with an empty version range cannot be talked to.
         let Versions([least, greatest, ..]) = spoken;
         if least == 0 || greatest == 0 || least > greatest {
             return Err(MessageError("bad protocol versions"));

@@ -1,4 +1,4 @@
-//! Messages of memberlist and the layers around them, as octets.
+//! The memberlist wire format: messages and the framing layers around them.
 
 mod assembler;
 mod compression;
@@ -18,7 +18,7 @@ pub use message::{Accusation, Ack, Alive, IndirectPing, Message, Ping, Source, V
 pub use packet::{Codec, DropReason, PARTS_MAX, Settings, append_compound};
 pub use stream::{NodeState, PushPull, StreamMessage};
 
-/// A message cannot be decoded; it has no effect.
+/// A message could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct MessageError(pub &'static str);

@@ -1,5 +1,5 @@
-//! The layers around the messages of a packet, outermost first: label, encryption, CRC,
-//! compression, compound. All but the message may be missing; none may be there twice.
+//! The framing layers of a packet, outermost first: label, encryption, CRC, compression, compound.
+//! Each layer is optional and may occur at most once.
 
 use std::sync::Arc;
 
@@ -10,33 +10,34 @@ use super::encryption::{Ciphers, SEAL_OCTETS};
 use super::{Message, MessageError, kind};
 use crate::keyring::Keyring;
 
-/// How packets and streams of a pool are wrapped.
+/// The framing settings for a pool's packets and streams.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// Label of the pool; empty for none. At most 255 octets.
     pub label: Arc<[u8]>,
-    /// Whether what is sent is compressed where that makes it shorter. Default yes.
+    /// Whether to compress outgoing data where that makes it shorter. Default true.
     pub compress: bool,
-    /// Whether what cannot be decrypted is dropped; only with keys. Default yes.
+    /// Whether to drop incoming data that cannot be decrypted. Applies only with keys. Default
+    /// true.
     pub verify_incoming: bool,
-    /// Whether what is sent is encrypted; only with keys. Default yes.
+    /// Whether to encrypt outgoing data. Applies only with keys. Default true.
     pub verify_outgoing: bool,
 }
 
-/// Why a packet or stream was dropped; what it held had no effect from there on.
+/// Why a packet or stream, or the rest of one, was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum DropReason {
-    /// The label is not ours.
+    /// The label does not match this pool's.
     #[error("label differs")]
     Label,
-    /// No key opens it.
+    /// No key decrypts it.
     #[error("no installed key decrypts it")]
     Key,
     /// The checksum is wrong.
     #[error("invalid checksum")]
     Checksum,
-    /// It is no message or beyond a limit.
+    /// It is malformed or exceeds a limit.
     #[error("{0}")]
     Malformed(&'static str),
 }
@@ -47,16 +48,16 @@ impl From<MessageError> for DropReason {
     }
 }
 
-/// Octets that the compressed parts of one packet may inflate to, all together.
+/// Maximum total decompressed size of one packet.
 const INFLATED_OCTETS_MAX: usize = 64 << 10;
 
-/// Messages of a compound at most; their number has one octet.
+/// Maximum number of messages in a compound, whose count is a single byte.
 pub const PARTS_MAX: usize = 255;
 
-/// Octets of a checksum with its type.
+/// Size of a checksum, including its type byte.
 const CHECKSUM_OCTETS: usize = 5;
 
-/// Wraps and unwraps packets; keeps its buffers between them.
+/// Encodes and decodes the framing of packets, reusing its buffers.
 #[derive(Debug)]
 pub struct Codec {
     settings: Settings,
@@ -68,7 +69,7 @@ pub struct Codec {
 }
 
 impl Codec {
-    /// A codec for one pool. `keyring` is asked anew for each packet.
+    /// Creates a codec for one pool. `keyring` is reloaded for each packet.
     pub fn new(settings: Settings, keyring: Arc<ArcSwapOption<Keyring>>) -> Self {
         Self {
             settings,
@@ -84,11 +85,11 @@ impl Codec {
         }
     }
 
-    /// Unwraps one datagram and hands over each message in order. Of a compound whose last parts
-    /// are cut, the complete ones are handed over, and so are those beside one that is malformed.
+    /// Decodes one datagram and passes each message to `handle` in order. The intact parts of a
+    /// compound are delivered even if others are truncated or malformed.
     ///
     /// # Errors
-    /// Why it, or the first part of it that was dropped, was dropped.
+    /// The reason why the packet, or its first bad part, was dropped.
     pub fn open(
         &mut self,
         datagram: &[u8],
@@ -109,8 +110,8 @@ impl Codec {
         open_layer(content, Some(&mut self.inflation), true, handle)
     }
 
-    /// Wraps `payload` (a message or compound) into `datagram`, which is cleared first. `checksum`
-    /// where the receiver is known to understand one.
+    /// Frames `payload`, a message or compound, into `datagram`, which is cleared first. Set
+    /// `checksum` if the receiver is known to support it.
     pub fn seal(&mut self, payload: &[u8], checksum: bool, datagram: &mut Vec<u8>) {
         let Settings { label, .. } = &self.settings;
         datagram.clear();
@@ -124,7 +125,7 @@ impl Codec {
         self.ciphers.seal(label, datagram, write);
     }
 
-    /// Octets by which the layers lengthen a packet at most.
+    /// Returns the maximum number of bytes that framing adds to a packet.
     pub fn overhead(&self) -> usize {
         let label = match self.settings.label.len() {
             0 => 0,
@@ -144,7 +145,7 @@ impl Codec {
 struct Inflation {
     inflater: Inflater,
     room: Vec<u8>,
-    /// Octets that this packet may still inflate to.
+    /// The remaining decompression budget of the current packet.
     octets_left: usize,
 }
 
@@ -175,7 +176,8 @@ fn strip_label<'a>(datagram: &'a [u8], label: &[u8]) -> Result<&'a [u8], DropRea
     Ok(content)
 }
 
-/// Peers understand a checksum here only, and not within other layers.
+/// Verifies and removes the checksum, if any. Peers accept one only at this position, not inside
+/// other layers.
 fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
     let Some(content) = content.strip_prefix(&[kind::CHECKSUM]) else {
         return Ok(content);
@@ -189,8 +191,8 @@ fn strip_checksum(content: &[u8]) -> Result<&[u8], DropReason> {
     Ok(content)
 }
 
-/// Opens a message or what is around it. Each layer may be there once: one that is compressed has
-/// no `inflation` for another in it, and one that is compound no compound.
+/// Decodes a message or an enclosing layer. Each layer may occur only once, so the recursion passes
+/// no decompressor inside compressed data and allows no compound inside a compound.
 fn open_layer(
     content: &[u8],
     inflation: Option<&mut Inflation>,
@@ -216,8 +218,8 @@ fn open_layer(
     }
 }
 
-/// Nothing is handed over if the table of lengths is cut; parts that are there are handed over even
-/// if others are cut or malformed.
+/// Decodes a compound. Nothing is delivered if its length table is truncated. Otherwise intact
+/// parts are delivered even if others are truncated or malformed.
 fn open_compound(
     body: &[u8],
     mut inflation: Option<&mut Inflation>,
@@ -267,7 +269,7 @@ fn append_content(
     }
 }
 
-/// Appends the parts, whole messages each, as one compound.
+/// Appends the encoded messages in `parts` as one compound.
 ///
 /// # Panics
 /// There are more than [`PARTS_MAX`], or one is longer than a datagram.

@@ -1,4 +1,4 @@
-//! The messages of streams, as memberlist speaks them: one message each way, then both sides close.
+//! The memberlist messages carried over streams: one message each way, then both sides close.
 
 use std::net::SocketAddr;
 
@@ -7,16 +7,16 @@ use herald_base::msgpack::{Reader, Writer, read_map};
 use super::fields::{address, meta, name_or_empty, named, versions};
 use super::{Ack, MessageError, Ping, Versions, kind};
 
-/// Octets of the user state or of a user message at most; more are refused before they are read.
+/// Maximum size of the user state or a user message. Larger ones are rejected before they are read.
 pub const USER_OCTETS_MAX: usize = 20 << 20;
 
-/// Bounds of the counts that a stream announces; more is refused before anything is read or made
-/// for it.
+/// Limits on the counts that a stream announces. Larger counts are rejected before anything is read
+/// or allocated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     /// Nodes of a push/pull.
     pub(super) nodes: usize,
-    /// Octets of the user state, or of a user message.
+    /// Size in bytes of the user state or a user message.
     pub(super) user_octets: usize,
 }
 
@@ -26,39 +26,39 @@ pub(super) const LIMITS: Limits = Limits {
     user_octets: USER_OCTETS_MAX,
 };
 
-/// The last state of a node: it has left.
+/// The highest valid state value, which means left.
 const STATE_MAX: u8 = 3;
 
-/// A node as it stands in a push/pull; borrowed from it.
+/// A node's entry in a push/pull, borrowing from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeState<'a> {
-    /// Its name.
+    /// The node's name.
     pub name: &'a str,
-    /// Where it listens. A port of 0 means the receiver's own port.
+    /// The node's address. Port 0 means the receiver's own port.
     pub address: SocketAddr,
-    /// What the layer above says of it (tags).
+    /// Metadata from the layer above (tags).
     pub meta: &'a [u8],
     /// Its incarnation.
     pub incarnation: u32,
     /// 0 alive, 1 suspect, 2 dead, 3 left.
     pub state: u8,
-    /// What it speaks.
+    /// The protocol versions that the node supports.
     pub versions: Versions,
 }
 
-/// All that one side of a push/pull knows.
+/// The full state sent by one side of a push/pull.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PushPull<'a> {
-    /// Whether the initiator joins.
+    /// Whether the initiator is joining.
     pub join: bool,
-    /// The nodes it knows.
+    /// The nodes that the sender knows.
     pub nodes: Vec<NodeState<'a>>,
     /// State of the layer above.
     pub user_state: &'a [u8],
 }
 
 impl PushPull<'_> {
-    /// Takes those of these names for dead, whatever the other side says.
+    /// Marks the named nodes as dead, whatever the sender reported.
     pub fn set_dead(&mut self, names: &[String]) {
         for node in &mut self.nodes {
             if names.iter().any(|name| name == node.name) {
@@ -68,27 +68,27 @@ impl PushPull<'_> {
     }
 }
 
-/// The message of a stream, unwrapped.
+/// The message of a stream, with its framing removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamMessage<'a> {
-    /// State is exchanged.
+    /// A full state exchange.
     PushPull(PushPull<'a>),
-    /// Something of the layer above; no peer sends it.
+    /// A message for the layer above. No peer is known to send it.
     User(&'a [u8]),
-    /// A ping whose packets got lost.
+    /// A fallback ping, sent when UDP pings are lost.
     Ping(Ping<'a>),
-    /// Its answer.
+    /// The ack of such a ping.
     Ack(Ack<'a>),
-    /// The other side could not read ours.
+    /// The peer could not read this node's message.
     Error(&'a str),
 }
 
 impl<'a> StreamMessage<'a> {
-    /// Reads the plain content of a stream (without label, encryption and compression). What
-    /// follows it is ignored.
+    /// Decodes the plaintext content of a stream, without label, encryption or compression.
+    /// Trailing bytes are ignored.
     ///
     /// # Errors
-    /// It is no message or beyond a limit.
+    /// The message is malformed or exceeds a limit.
     pub fn decode(octets: &'a [u8]) -> Result<Self, MessageError> {
         let (kind, body) = octets
             .split_first()
@@ -110,14 +110,14 @@ impl<'a> StreamMessage<'a> {
         })
     }
 
-    /// Encodes the plain content.
+    /// Returns the encoded plaintext content.
     pub fn to_octets(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.encode(&mut out);
         out
     }
 
-    /// Appends the plain content to `out`.
+    /// Appends the plaintext content to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let writer = &mut Writer::old(out);
         match self {
@@ -154,7 +154,8 @@ pub(super) struct PushPullHeader {
 }
 
 impl PushPullHeader {
-    /// Reads it and refuses counts beyond the limits, before anything is read or made for them.
+    /// Decodes the header, rejecting counts beyond the limits before anything is read or allocated
+    /// for them.
     pub(super) fn decode(reader: &mut Reader<'_>, limits: Limits) -> Result<Self, MessageError> {
         read_map!(reader {
             b"Nodes" => nodes: usize = reader.unsigned()?,
@@ -178,11 +179,11 @@ impl PushPullHeader {
 impl<'a> PushPull<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Self, MessageError> {
         let header = PushPullHeader::decode(reader, LIMITS)?;
-        // Each node grows the list when it is there; the announced number reserves nothing.
+        // Do not reserve from the announced count, which the peer controls.
         let mut nodes = Vec::new();
         for _ in 0..header.nodes {
-            // Skips a node that is beyond a limit: peers let such nodes in, and one of them must not
-            // keep the pool from exchanging the rest.
+            // Skip a node that exceeds a limit. Peers admit such nodes, and one of them must not
+            // block the exchange of all others.
             nodes.extend(NodeState::decode(&mut Reader::new(reader.raw()?)).ok());
         }
         Ok(Self {
@@ -243,7 +244,7 @@ impl<'a> NodeState<'a> {
     }
 }
 
-/// Reads what stands before a user message: how many octets follow.
+/// Decodes the header of a user message and returns the length that follows.
 pub(super) fn read_user_header(
     reader: &mut Reader<'_>,
     limits: Limits,

@@ -8,31 +8,28 @@ use herald_types::Status;
 
 use super::output;
 
-/// The bounds of a check in time and size.
+/// The timing, threshold and size limits of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// A TTL check turns critical when this long has passed without a report; `None` for all
-    /// other types.
+    /// A TTL check turns critical after this long without a report. `None` for all other types.
     pub ttl: Option<Duration>,
-    /// The check asks for its service to be removed after this long in critical state; `None`
-    /// never.
+    /// The check's service is deregistered after this long in critical state. `None` means never.
     pub reap_after: Option<Duration>,
-    /// Most octets of output that are kept. Default 4,096 (`check_output_max_size`).
+    /// Maximum bytes of output retained. Default 4,096 (`check_output_max_size`).
     pub output_octets_max: usize,
     /// Time between two runs; `None` for a check that does not run.
     pub interval: Option<Duration>,
-    /// Good results in a row before a run check turns passing (or warning, as they say); 0 and 1
-    /// mean the first. Default 0.
+    /// Consecutive successes before the check turns passing (or warning, if that is the result). 0
+    /// and 1 both mean the first. Default 0.
     pub success_before_passing: u32,
-    /// Bad results in a row before it turns warning. Default 0: as many as for critical, so that
-    /// it turns critical without having warned.
+    /// Consecutive failures before it turns warning. The default, 0, skips the warning state.
     pub failures_before_warning: u32,
-    /// Bad results in a row before it turns critical; 0 and 1 mean the first. Default 0.
+    /// Consecutive failures before it turns critical. 0 and 1 both mean the first. Default 0.
     pub failures_before_critical: u32,
 }
 
 impl Limits {
-    /// A check that neither runs, nor expires, nor removes its service.
+    /// The limits of a check that never runs, expires or deregisters its service.
     pub const NONE: Self = Self {
         ttl: None,
         reap_after: None,
@@ -44,77 +41,77 @@ impl Limits {
     };
 }
 
-/// A result: of a run, of a service about itself, or of a time to live that ran out.
+/// A check result: from a run, a service's own report, or TTL expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The status from now on.
+    /// The new status.
     pub status: Status,
     /// The output that is shown with it.
     pub output: Box<str>,
 }
 
-/// An event in the life of a check.
+/// An input to a check's state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// The service reported about itself.
+    /// The service reported its own status.
     Report(Report),
-    /// A run has ended with this result, its output bounded already.
+    /// A run finished with this result, whose output is already truncated.
     Finished(Report),
-    /// A run has ended without a result.
+    /// A run ended without a result.
     Abandoned,
-    /// The instant of [`Machine::wake`] was reached.
+    /// The deadline from [`Machine::wake`] was reached.
     Timer,
 }
 
-/// The work that a [`Machine`] asks of its driver.
+/// The actions that a [`Machine`] requests from its driver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Actions {
-    /// Show this as the check's status and output.
+    /// Publish this as the check's status and output.
     pub report: Option<Report>,
-    /// Remove the service of the check.
+    /// Deregister the check's service.
     pub reap: bool,
-    /// Start a run, which was due then.
+    /// Start a run, which was due at this instant.
     pub run: Option<Instant>,
 }
 
-/// The state of one check over time. Pure: it is told the time, and says when it wants to be
-/// called again.
+/// The state machine of one check. It is pure: the driver passes in the time, and asks when to call
+/// it next.
 #[derive(Debug)]
 pub struct Machine {
     limits: Limits,
-    /// Output of the last report, without what expiry says.
+    /// Output of the last report, without the TTL expiry message.
     reported: Box<str>,
     expires: Option<Instant>,
     critical_since: Option<Instant>,
-    /// The status that is shown.
+    /// The published status.
     status: Status,
-    /// Whether a result has been shown.
+    /// Whether a result has been published.
     answered: bool,
     turns: Turns,
 }
 
-/// When a check runs, and what its last results were.
+/// A check's scheduled runs and its counts of consecutive results.
 #[derive(Debug, Default)]
 struct Turns {
     next: Option<Instant>,
-    /// A run before that, which moves no turn.
+    /// An extra run before `next`, which does not shift the schedule.
     early: Option<Instant>,
     /// A run is in flight.
     running: bool,
-    /// It is to be followed by another at once.
+    /// Another run starts as soon as the one in flight ends.
     again: bool,
-    /// Good results in a row.
+    /// Consecutive successes.
     successes: u32,
-    /// Bad results in a row.
+    /// Consecutive failures.
     failures: u32,
 }
 
 impl Machine {
-    /// A check without a result. The first report of a TTL check is due within its time to live.
+    /// Creates a check with no result yet. The first report of a TTL check is due within its TTL.
     ///
-    /// Time in critical state counts from now if the registration said that the check is
-    /// critical, else from the first critical result: a check that has not run yet is no reason to
-    /// remove a service.
+    /// Time in critical state counts from now if the check was registered as critical, otherwise
+    /// from the first critical result: a check that has not run yet is no reason to deregister a
+    /// service.
     pub fn new(now: Instant, limits: Limits, said: Option<Status>) -> Self {
         let mut machine = Self {
             limits,
@@ -132,9 +129,9 @@ impl Machine {
         machine
     }
 
-    /// Goes on, after a restart, from what was shown before: a TTL check until `until`, at most one
-    /// time to live from now. Without that time left it is expired, if it was not critical anyway.
-    /// Returns the report to show now.
+    /// Restores the result from before a restart, and returns the result to publish now. A TTL
+    /// check stays valid until `until`, but at most one TTL from now. If that time has passed, it
+    /// expires unless it was already critical.
     pub fn resume(&mut self, now: Instant, before: Report, until: Option<Instant>) -> Report {
         self.enter(now, before.status);
         self.answered = true;
@@ -152,21 +149,20 @@ impl Machine {
         self.expire(now).unwrap_or(before)
     }
 
-    /// When a TTL check turns critical, unless a report comes first.
+    /// Returns when a TTL check turns critical unless a report arrives first.
     pub fn expires(&self) -> Option<Instant> {
         self.expires
     }
 
-    /// Takes on the limits of a new definition. The status, and since when it holds, stay; the
-    /// time to live begins anew.
+    /// Applies the limits of a new definition and restarts the TTL. The status and the time spent
+    /// in it are preserved.
     pub fn redefine(&mut self, now: Instant, limits: Limits) {
         self.limits = limits;
         self.expires = limits.ttl.and_then(|ttl| now.checked_add(ttl));
     }
 
-    /// Runs for the first time in `delay` and from then on once in every interval; a check that
-    /// does not run stays so. What was in flight is no longer waited for, and results are counted
-    /// anew.
+    /// Schedules the first run after `delay`, then one per interval, unless the check has no
+    /// interval. Forgets any run in flight and resets the result counts.
     pub fn begin(&mut self, now: Instant, delay: Duration) {
         self.turns = Turns {
             next: self.limits.interval.and_then(|_| now.checked_add(delay)),
@@ -174,27 +170,27 @@ impl Machine {
         };
     }
 
-    /// Whether it is critical, so that its service is not found.
+    /// Returns whether the check is critical, which excludes its service from answers.
     pub fn is_critical(&self) -> bool {
         self.status == Status::Critical
     }
 
-    /// Runs at `at` too, before its first turn.
+    /// Schedules an extra run at `at`, before the first regular one.
     pub fn begin_early(&mut self, at: Instant) {
         self.turns.early = self.turns.next.map(|_| at);
     }
 
-    /// Whether no result has been shown yet; from now on one has.
+    /// Records that a result is being published. Returns whether it is the first.
     pub fn answers_first(&mut self) -> bool {
         !std::mem::replace(&mut self.answered, true)
     }
 
-    /// The check is carried out in another way from now on: its next result is a first one.
+    /// Treats the next result as the first again, after the check's parameters have changed.
     pub fn renew(&mut self) {
         self.answered = false;
     }
 
-    /// Runs now instead of at its next turn, or again as soon as the run in flight has ended.
+    /// Moves the next run to now, or to the end of the run in flight.
     pub fn hurry(&mut self, now: Instant) {
         if self.turns.running {
             self.turns.again = true;
@@ -203,12 +199,12 @@ impl Machine {
         }
     }
 
-    /// Whether the service itself reports the status.
+    /// Returns whether the service reports the status itself.
     pub fn is_ttl(&self) -> bool {
         self.limits.ttl.is_some()
     }
 
-    /// Takes in one input.
+    /// Processes one input and returns the resulting actions.
     pub fn handle(&mut self, now: Instant, input: Input) -> Actions {
         match input {
             Input::Report(report) => self.report(now, &report),
@@ -228,7 +224,7 @@ impl Machine {
         }
     }
 
-    /// When [`Input::Timer`] is due; `None` never.
+    /// Returns when [`Input::Timer`] is next due, if ever.
     pub fn wake(&self) -> Option<Instant> {
         let runs = self.turns.next.into_iter().chain(self.turns.early);
         self.expires
@@ -238,8 +234,8 @@ impl Machine {
             .min()
     }
 
-    /// When the run is due that is to start now. Turns keep their distance: those that were missed
-    /// are left out, and so is one whose predecessor is still in flight.
+    /// Returns the due time of the run to start now, if any. Runs stay aligned to the interval:
+    /// missed ones are skipped, and so is one whose predecessor is still in flight.
     fn take_turn(&mut self, now: Instant) -> Option<Instant> {
         if let Some(due) = self.turns.early.take_if(|at| *at <= now) {
             let in_flight = std::mem::replace(&mut self.turns.running, true);
@@ -265,8 +261,8 @@ impl Machine {
         }
     }
 
-    /// Shows a result once there have been enough of its kind in a row. One that is held back but
-    /// says what is shown already brings its output.
+    /// Publishes a result once enough consecutive ones reach its threshold. A result below the
+    /// threshold that matches the current status still updates the output.
     fn weigh(&mut self, now: Instant, report: Report) -> Actions {
         let limits = self.limits;
         let (successes, failures) = match report.status {
@@ -310,10 +306,10 @@ impl Machine {
         }
     }
 
-    /// Turns critical if the time to live is over. It runs again from the next report on.
+    /// Turns critical if the TTL has elapsed. The next report restarts it.
     fn expire(&mut self, now: Instant) -> Option<Report> {
         let at = self.expires.take_if(|at| *at <= now)?;
-        // The time of expiry counts, not that of this call, should the driver be late.
+        // Use the time of expiry rather than `now`, in case the driver is late.
         self.enter(at, Status::Critical);
         let output = match &*self.reported {
             "" => "TTL expired".into(),

@@ -136,7 +136,7 @@ const RUN: Limits = Limits {
     ..Limits::NONE
 };
 
-/// Seconds after the start at which runs begin, each of which ends `takes` seconds later.
+/// Returns the start time of each run, in seconds, if every run lasts `takes` seconds.
 fn runs_until(check: &mut Machine, start: Instant, end: u64, takes: u64) -> Vec<u64> {
     let mut begun = Vec::new();
     let mut ends = None;
@@ -156,8 +156,8 @@ fn runs_until(check: &mut Machine, start: Instant, end: u64, takes: u64) -> Vec<
     begun
 }
 
-/// The statuses shown after each result, where `+` is good, `!` a warning and `-` bad; a result
-/// that is held back shows `.`.
+/// Returns the status published after each result: `+` passing, `!` warning, `-` critical, and `.`
+/// if nothing is published.
 fn shown(limits: Limits, said: Status, results: &str) -> String {
     let now = clock::now();
     let mut check = Machine::new(now, limits, Some(said));
@@ -245,7 +245,7 @@ fn results_count_only_in_a_row() {
         failures_before_critical: 3,
         ..RUN
     };
-    // Held back, a result that agrees with what is shown still brings its output.
+    // A result below the threshold that matches the current status still updates the output.
     assert_eq!(shown(limits, Status::Critical, "+-++"), ".-.+");
     assert_eq!(shown(limits, Status::Passing, "--+--+---"), "..+..+..-");
     assert_eq!(shown(limits, Status::Passing, "---!!"), "..-.!");

@@ -1,4 +1,4 @@
-//! Alias: as healthy as a service or node that it follows.
+//! Alias checks, which mirror the health of another service or node.
 
 use std::time::Duration;
 
@@ -7,16 +7,16 @@ use herald_types::Status;
 use super::{Deadline, Outcome, passing, report, text};
 use crate::Report;
 
-/// Longest time for one look.
+/// Timeout of one lookup.
 const LOOK_LIMIT: Duration = Duration::from_secs(10);
 
-/// Looks up what an alias follows.
+/// Looks up the target of an alias.
 pub trait Probe: Sync {
-    /// The checks that decide about `service` on `node`, or about the node alone where `service` is
-    /// empty; an empty `node` is this one. The alias itself is not among them.
+    /// Returns the checks that determine the health of `service` on `node`, or of the node alone if
+    /// `service` is empty. An empty `node` is the local one. The alias itself is excluded.
     ///
     /// # Errors
-    /// The lookup failed; the text says why.
+    /// The lookup failed; the string says why.
     fn look(
         &self,
         node: &str,
@@ -24,16 +24,16 @@ pub trait Probe: Sync {
     ) -> impl Future<Output = Result<AliasTarget, String>> + Send;
 }
 
-/// The present state of the node or service that an alias follows.
+/// The current state of the node or service that an alias mirrors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AliasTarget {
-    /// There is no such node, or no such service on it; the text names it.
+    /// The node or service does not exist. The message names it.
     Unknown(String),
     /// Its checks.
     Known(Vec<FollowedCheck>),
 }
 
-/// A check that an alias follows.
+/// A check of an alias's target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FollowedCheck {
     /// Its name.
@@ -58,11 +58,12 @@ pub(super) async fn run(
     }
 }
 
-/// Reports the worst check; of several, the first. Aliases that follow each other quote each
-/// other, which ends where the output does.
+/// Returns the result of the worst check, the first on a tie. Aliases in a cycle quote each other,
+/// but the output limit bounds that.
 fn worst(checks: &[FollowedCheck], octets_max: usize) -> Report {
     let failing = checks
         .iter()
+        // `max_by_key` returns the last maximum, so reverse to get the first.
         .rev()
         .filter(|check| check.status > Status::Passing)
         .max_by_key(|check| check.status);

@@ -1,4 +1,4 @@
-//! Reaches the peers of checks: reads `host:port`, looks names up, connects.
+//! Connects to check targets: parses `host:port`, resolves names and dials.
 //!
 //! **Invariant**: every address that a check connects to has passed the [`Guard`].
 
@@ -15,13 +15,13 @@ use herald_client::exchange::reason;
 use super::Deadline;
 use super::guard::Guard;
 
-/// Lookups of names that may be under way together. One that the system's resolver does not answer
-/// cannot be given up, and keeps its place until it ends.
+/// Maximum concurrent name lookups. A lookup in the system resolver cannot be cancelled, and holds
+/// its permit until it returns.
 const LOOKUPS_MAX: usize = 64;
-/// Addresses of one name that are tried.
+/// Maximum addresses tried per name.
 const ADDRESSES_MAX: usize = 16;
 
-/// Reads `host:port`, with an IPv6 address in brackets.
+/// Parses `host:port`, with an IPv6 address in brackets.
 pub(super) fn parse_target(text: &str) -> Result<Target, String> {
     let invalid = |problem| format!("dial tcp: address {text}: {problem}");
     let parts = text.rsplit_once(':');
@@ -31,7 +31,7 @@ pub(super) fn parse_target(text: &str) -> Result<Target, String> {
     }
     let port = port.parse().map_err(|_| invalid("invalid port"))?;
     Ok(match host {
-        // As in Go: without a host, this machine.
+        // As in Go, an empty host means the local machine.
         "" | "[]" => Target::new("localhost", port),
         host => Target::new(host, port),
     })
@@ -52,8 +52,8 @@ impl Dialer {
         }
     }
 
-    /// Addresses of a peer that checks may reach, in the resolver's order; at least one. The caller
-    /// bounds the wait.
+    /// Resolves `target` to the addresses that checks may reach, in resolver order. Never returns
+    /// an empty list. The caller applies the timeout.
     pub(super) async fn addresses(&self, target: &Target) -> Result<Vec<SocketAddr>, String> {
         self.guard.admit(self.look_up(target).await?)
     }
@@ -80,8 +80,8 @@ impl Dialer {
         }
     }
 
-    /// Connects to the first of the peer's addresses that answers; each gets an equal share of the
-    /// time that is left. The first failure is told.
+    /// Tries the target's addresses in order, giving each an equal share of the remaining time.
+    /// Returns the first error if all fail.
     pub(super) async fn connect(
         &self,
         target: &Target,
@@ -139,7 +139,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_leads_to_a_closed_address_is_refused() {
-        // The resolver takes a number for the address that it stands for.
+        // The resolver accepts an IPv4 address written as one integer.
         for host in ["169.254.169.254", "2852039166"] {
             let target = parse_target(&format!("{host}:80")).unwrap();
             let error = Dialer::new().addresses(&target).await.unwrap_err();

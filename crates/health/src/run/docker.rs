@@ -1,8 +1,8 @@
-//! Docker: a program inside a container, through the engine's API on its socket.
+//! Docker checks: run a program in a container through the engine's API socket.
 //!
-//! Three requests: create the call, start it and read its output to the end, ask for its exit code.
-//! The engine cannot end a program that was started so: one that takes too long goes on, and only
-//! its result is no longer waited for.
+//! A run makes three requests: create the exec, start it and read all its output, then fetch its
+//! exit code. The engine cannot kill an exec, so after a timeout the program keeps running and its
+//! result is ignored.
 
 use std::path::Path;
 
@@ -18,9 +18,9 @@ use super::program::{judge_code, late};
 use super::{Outcome, Run, report};
 use crate::subprocess::Tail;
 
-/// Octets of an answer that is JSON.
+/// Maximum size of a JSON response.
 const JSON_OCTETS_MAX: usize = 256 * 1024;
-/// Octets of a message that tells why the engine refuses.
+/// Maximum size of an error message from the engine.
 const REFUSAL_OCTETS_MAX: usize = 1_024;
 
 pub(super) async fn run(run: Run<'_>, container: &str, args: &[String]) -> Outcome {
@@ -49,8 +49,8 @@ async fn call(run: Run<'_>, container: &str, args: &[String]) -> Outcome {
     Ok(report(judge_code(Some(code)), output.tail.into_text()))
 }
 
-/// Sends one request on a connection of its own: POST with a body, else GET. A refusal fails in the
-/// engine's own words, where it has some.
+/// Sends one request on a new connection: POST if there is a body, otherwise GET. An error status
+/// fails with the engine's message, if it has one.
 async fn ask(socket: &Path, path: &str, body: Option<Value>) -> Result<Body, String> {
     let unreached = |error| format!("dial unix {}: {}", socket.display(), reason(&error));
     let stream = UnixStream::connect(socket).await.map_err(unreached)?;
@@ -83,12 +83,12 @@ async fn read_json(body: Body) -> Result<Value, String> {
         .map_err(|error| format!("cannot read the container engine's answer: {error}"))
 }
 
-/// Output of a program as the engine sends it: each part behind eight octets, of which the first
-/// tells output from errors and the last four are the part's length.
+/// Decodes the engine's multiplexed output. Each frame has an 8-byte header: the first byte selects
+/// stdout or stderr, and the last four are the payload length.
 struct Output {
     tail: Tail,
     head: Vec<u8>,
-    /// Octets of the current part that have yet to come.
+    /// Bytes of the current frame that have not arrived yet.
     left: usize,
 }
 

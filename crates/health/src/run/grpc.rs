@@ -1,7 +1,7 @@
 //! The gRPC health protocol: one call of `grpc.health.v1.Health/Check`.
 //!
-//! Request and answer have one field each, so they are written and read here (field 1 as text, and
-//! field 1 as a number), inside the five octets that gRPC puts before a message.
+//! The request and the response have one field each (field 1, a string and an enum), so they are
+//! encoded and decoded by hand, along with gRPC's 5-byte message prefix.
 
 use h2::client::{ResponseFuture, SendRequest};
 use hyper::body::Bytes;
@@ -14,13 +14,13 @@ use super::tls::Security;
 use super::{Outcome, Run, http2, passing};
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
-/// Octets of an answer; a proper one has seven.
+/// Maximum size of a response. A normal one has seven bytes.
 const ANSWER_OCTETS_MAX: usize = 4 * 1024;
-/// Octets of the name of a service.
+/// Maximum length of a service name.
 const NAME_OCTETS_MAX: usize = 4 * 1024;
 /// `SERVING` of `HealthCheckResponse.ServingStatus`.
 const SERVING: u64 = 1;
-/// The code of a call that went well.
+/// The `grpc-status` of a successful call.
 const OK: &str = "0";
 
 pub(super) async fn run(run: Run<'_>, target: &str, security: Option<Security<'_>>) -> Outcome {
@@ -40,7 +40,7 @@ pub(super) async fn run(run: Run<'_>, target: &str, security: Option<Security<'_
     Err(failed(format!("the service is {status}")))
 }
 
-/// The serving status that the peer tells.
+/// Calls the health service and returns the serving status.
 async fn call(sender: SendRequest<Bytes>, url: String, service: &str) -> Result<u64, String> {
     let message = request_message(service)?;
     let request = Request::post(url)
@@ -65,7 +65,7 @@ async fn read(answer: ResponseFuture) -> Result<u64, String> {
             head.status
         ));
     }
-    // An answer without a message has its outcome among the headers.
+    // A trailers-only response has its gRPC status in the headers.
     outcome(&head.headers)?;
     let mut octets = Vec::new();
     while let Some(data) = body.data().await {
@@ -74,7 +74,7 @@ async fn read(answer: ResponseFuture) -> Result<u64, String> {
             return Err(format!("the answer has over {ANSWER_OCTETS_MAX} octets"));
         }
         octets.extend_from_slice(&data);
-        // Only fails for more than was received.
+        // This fails only when releasing more than was received.
         drop(body.flow_control().release_capacity(data.len()));
     }
     if let Some(trailers) = body.trailers().await.map_err(broken)? {
@@ -83,7 +83,7 @@ async fn read(answer: ResponseFuture) -> Result<u64, String> {
     serving_status(&octets).ok_or_else(|| "the answer is no health status".to_owned())
 }
 
-/// Whether the call went well, where `headers` tell.
+/// Fails if `headers` contain a `grpc-status` other than OK.
 fn outcome(headers: &HeaderMap) -> Result<(), String> {
     let text = |name| {
         let value = headers.get(name).map(hyper::header::HeaderValue::as_bytes);
@@ -91,14 +91,14 @@ fn outcome(headers: &HeaderMap) -> Result<(), String> {
     };
     match text("grpc-status").as_str() {
         "" | OK => Ok(()),
-        // Asked about a service that it does not know, a server answers with NOT_FOUND.
+        // A server responds with NOT_FOUND for a service that it does not know.
         "5" => Err("unknown service".to_owned()),
         "12" => Err("the server does not offer the health protocol".to_owned()),
         code => Err(format!("code {code}: {}", text("grpc-message"))),
     }
 }
 
-/// `HealthCheckRequest { service }` with its prefix.
+/// Encodes `HealthCheckRequest { service }` with the gRPC prefix.
 fn request_message(service: &str) -> Result<Bytes, String> {
     let octets = service.len();
     let length = u32::try_from(octets)
@@ -107,6 +107,7 @@ fn request_message(service: &str) -> Result<Bytes, String> {
         .ok_or_else(|| format!("service name of {octets} octets, at most {NAME_OCTETS_MAX}"))?;
     let mut message = Vec::new();
     if length > 0 {
+        // Field 1, length-delimited, followed by the length as a varint.
         message.push(0x0a);
         let mut rest = length;
         while rest > 0x7f {
@@ -120,8 +121,8 @@ fn request_message(service: &str) -> Result<Bytes, String> {
     Ok([&[0][..], &total.to_be_bytes(), &message].concat().into())
 }
 
-/// `HealthCheckResponse.status`; `None` where the octets are no such message. Fields that are not
-/// known are skipped.
+/// Decodes `HealthCheckResponse.status`, skipping unknown fields. Returns `None` if the message is
+/// malformed.
 fn serving_status(octets: &[u8]) -> Option<u64> {
     let (&[0, length @ ..], message) = octets.split_first_chunk::<5>()? else {
         return None; // compressed, which the request did not offer
@@ -132,6 +133,7 @@ fn serving_status(octets: &[u8]) -> Option<u64> {
     let (mut status, mut rest) = (0, message);
     while !rest.is_empty() {
         let key = varint(&mut rest)?;
+        // The low three bits are the protobuf wire type, the rest the field number.
         match key & 7 {
             0 if key >> 3 == 1 => status = varint(&mut rest)?,
             0 => _ = varint(&mut rest)?,
@@ -181,7 +183,7 @@ mod tests {
     #[test]
     fn the_status_is_read_past_fields_that_are_not_known() {
         assert_eq!(serving_status(&[0, 0, 0, 0, 2, 8, 1]), Some(1));
-        // No field is the default, UNKNOWN.
+        // A missing field means the default, UNKNOWN.
         assert_eq!(serving_status(&[0, 0, 0, 0, 0]), Some(0));
         let later = [0, 0, 0, 0, 7, 0x12, 1, b'x', 0x18, 5, 8, 2];
         assert_eq!(serving_status(&later), Some(2));

@@ -1,8 +1,8 @@
 //! Decides which addresses checks may reach.
 //!
-//! Clouds hand out credentials to any request from the machine itself, and a check shows what its
-//! peer answers. So the addresses of such services, and link-local ones that are not this machine's
-//! own, are closed to checks, unless the configuration names their network.
+//! Cloud metadata services give credentials to any request from the host, and a check exposes its
+//! peer's response. So their addresses, and link-local addresses that are not the host's own, are
+//! blocked unless the configuration allows their network.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -11,18 +11,18 @@ use nix::sys::socket::SockaddrStorage;
 
 use herald_types::Network;
 
-/// The key of configuration files that opens networks to checks.
+/// The configuration key that allows blocked networks.
 const KEY: &str = "check_allowed_networks";
 
-/// Networks that are closed to checks but for this machine's own addresses, at which a cache of DNS
-/// may listen.
+/// Link-local networks. They are blocked except for the host's own addresses, where a DNS cache may
+/// listen.
 const LINK_LOCAL: [Network; 2] = [
     v4(Ipv4Addr::new(169, 254, 0, 0), 16),
     v6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0), 10),
 ];
 
-/// Networks of the clouds' services, which are closed to checks. Some of these services have their
-/// address on the machine itself.
+/// Networks of cloud metadata services. They are blocked even on the host's own interfaces, where
+/// some of these services listen.
 const METADATA: [Network; 9] = [
     // Most clouds; and credentials of containers and pods.
     v4(Ipv4Addr::new(169, 254, 169, 0), 24),
@@ -35,7 +35,7 @@ const METADATA: [Network; 9] = [
     v4(Ipv4Addr::new(168, 63, 129, 16), 32),
     // Alibaba.
     v4(Ipv4Addr::new(100, 100, 100, 200), 32),
-    // Oracle: the older service, and the one of today.
+    // Oracle: the legacy and the current service.
     v4(Ipv4Addr::new(192, 0, 0, 192), 32),
     v6(Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe), 128),
     // Scaleway.
@@ -52,22 +52,22 @@ const fn v6(address: Ipv6Addr, prefix: u8) -> Network {
     Network { address, prefix }
 }
 
-/// Holds the networks that are open to checks all the same.
+/// Blocks link-local and metadata addresses, except in explicitly allowed networks.
 #[derive(Debug, Default)]
 pub(super) struct Guard {
     allowed: ArcSwap<Vec<Network>>,
 }
 
 impl Guard {
-    /// Replaces the networks that are open whatever they are.
+    /// Replaces the list of allowed networks.
     pub(super) fn allow(&self, networks: Vec<Network>) {
         self.allowed.store(networks.into());
     }
 
-    /// Leaves out the addresses that checks may not reach.
+    /// Removes the addresses that checks may not reach.
     ///
     /// # Errors
-    /// None is left: the text names the first one, and the key that opens its network.
+    /// All addresses are blocked. The message names the first one, and the key that allows it.
     pub(super) fn admit(&self, mut addresses: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, String> {
         let first = addresses.first().copied();
         addresses.retain(|address| self.is_open(address.ip()));
@@ -90,7 +90,7 @@ fn is_closed(ip: IpAddr, is_own: impl Fn(IpAddr) -> bool) -> bool {
     METADATA.iter().any(within) || (LINK_LOCAL.iter().any(within) && !is_own(ip))
 }
 
-/// Whether an interface of this machine has the address now; no if the system does not tell.
+/// Returns whether a local interface currently has the address, or `false` if the lookup fails.
 fn is_own(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let has = |storage: SockaddrStorage| match ip {

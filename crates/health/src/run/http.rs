@@ -1,4 +1,4 @@
-//! HTTP and HTTPS: the status of one request, after redirects that stay with the same peer.
+//! HTTP and HTTPS checks: the status of one request, following redirects to the same host and port.
 
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -17,17 +17,17 @@ use super::tls::{Protocol, Security};
 use super::{Outcome, Run, report, text};
 use crate::{Http, Report};
 
-/// Redirects that are followed.
+/// Maximum redirects followed.
 const REDIRECTS_MAX: u32 = 5;
-/// Octets of an answer's head.
+/// Maximum size of a response head.
 const HEAD_OCTETS_MAX: usize = 64 * 1024;
-/// Octets of the words behind an answer's status.
+/// Maximum length of a response's reason phrase.
 const REASON_OCTETS_MAX: usize = 256;
-/// Services tell health checks from other requests by this name.
+/// Services recognise health checks by this user agent.
 const USER_AGENT_CHECK: HeaderValue = HeaderValue::from_static("Consul Health Check");
 const ACCEPT_TEXT: HeaderValue = HeaderValue::from_static("text/plain, text/*, */*");
 const CLOSE: HeaderValue = HeaderValue::from_static("close");
-/// Headers that belong to the connection or the framing of the request, which are not the check's.
+/// Connection and framing headers, which a check cannot set.
 const FRAMING: [HeaderName; 7] = [
     CONNECTION,
     CONTENT_LENGTH,
@@ -38,7 +38,7 @@ const FRAMING: [HeaderName; 7] = [
     UPGRADE,
 ];
 
-/// One request.
+/// One request of a check.
 struct Ask {
     method: Method,
     url: Url,
@@ -46,7 +46,7 @@ struct Ask {
     body: Bytes,
 }
 
-/// Judges the answer to the check's request, or to the last one that redirects ask for.
+/// Sends the check's request, follows redirects, and evaluates the final response.
 pub(super) async fn run(run: Run<'_>, check: &Http) -> Outcome {
     let invalid = |problem| format!("{} {:?}: {problem}", check.method, shown(&check.url));
     let mut ask = Ask::new(check).map_err(invalid)?;
@@ -66,7 +66,7 @@ pub(super) async fn run(run: Run<'_>, check: &Http) -> Outcome {
     Err(format!("{call}: stopped after {REDIRECTS_MAX} redirects"))
 }
 
-/// Sends one request and reads the head of its answer.
+/// Sends one request and reads the response head.
 async fn send(run: Run<'_>, check: &Http, ask: &Ask) -> Result<Response<Body>, String> {
     let name = &check.tls_server_name;
     let security = Security::new(check.tls_skip_verify, name, Protocol::Http1);
@@ -84,7 +84,7 @@ async fn judge(run: Run<'_>, check: &Http, mut answer: Response<Body>) -> Report
         StatusCode::TOO_MANY_REQUESTS => Status::Warning,
         _ => Status::Critical,
     };
-    // The status is shown as the peer wrote it, as in `404 Not Found`.
+    // Show the reason phrase as the peer sent it, as in `404 Not Found`.
     let reason = match answer.extensions().get::<hyper::ext::ReasonPhrase>() {
         Some(own) => text(own.as_bytes(), REASON_OCTETS_MAX),
         None => code.canonical_reason().unwrap_or_default().to_owned(),
@@ -98,7 +98,7 @@ async fn judge(run: Run<'_>, check: &Http, mut answer: Response<Body>) -> Report
             body.extend(octets.iter().take(run.octets_max - body.len()));
         }
     };
-    // The head decides; a body that does not end in time is shown as far as it came.
+    // The status determines the result. If the body times out, show what has arrived.
     run.deadline.within(reading).await;
     let (method, said) = (&check.method, said.trim_end());
     let (url, body) = (shown(&check.url), text(&body, run.octets_max));
@@ -106,16 +106,16 @@ async fn judge(run: Run<'_>, check: &Http, mut answer: Response<Body>) -> Report
     report(status, output)
 }
 
-/// A URL for the check's output: without the password.
+/// Returns the URL with its password masked, for the check's output.
 fn shown(url: &str) -> String {
     match Url::parse(url) {
         Ok(mut parsed) if parsed.password().is_some() => {
-            // Only URLs that cannot have a password refuse to change it.
+            // This fails only for URLs that cannot have a password.
             let _ = parsed.set_password(Some("xxxxx"));
             parsed.into()
         }
         Ok(_) => url.to_owned(),
-        // What is no URL may still have a password in it.
+        // An unparsable URL may still contain a password.
         Err(_) => match url.rsplit_once('@') {
             Some((_, rest)) => format!("xxxxx@{rest}"),
             None => url.to_owned(),
@@ -124,7 +124,7 @@ fn shown(url: &str) -> String {
 }
 
 impl Http {
-    /// Finds the mistakes that would fail every request.
+    /// Checks for errors that would make every request fail.
     pub fn validate(&self) -> Result<(), String> {
         Ask::new(self)?.target().map(drop)
     }
@@ -143,8 +143,9 @@ impl Ask {
         })
     }
 
-    /// The request that a redirect asks for. It stays with the same host and port: a client that can
-    /// register a check must not make this machine ask others by way of a service of its own.
+    /// Returns the request for a redirect, which must keep the host and port. Otherwise a client
+    /// that can register a check could use its own service to make this agent send requests to
+    /// other hosts.
     fn redirect(mut self, status: StatusCode, location: &str) -> Result<Self, String> {
         let refused = |why: &str| format!("redirect to {location:?} is not followed: {why}");
         let url = self.url.join(location);
@@ -159,7 +160,7 @@ impl Ask {
             // The headers of the check may hold secrets.
             return Err(refused("it leaves TLS"));
         }
-        // A method that may have changed something is not repeated (RFC 9110 §15.4.2 to §15.4.4).
+        // A method that may have side effects is not repeated (RFC 9110 §15.4.2 to §15.4.4).
         if !matches!(status.as_u16(), 307 | 308) && self.method != Method::HEAD {
             self.method = Method::GET;
             self.body = Bytes::new();
@@ -188,7 +189,7 @@ impl Ask {
     }
 }
 
-/// The check's own headers, and those that it leaves to herald.
+/// Builds the headers: the check's own, plus defaults for those it does not set.
 fn headers(check: &Http, url: &Url) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     let invalid = |name: &str| format!("header {name:?} has characters that no header may have");
@@ -219,7 +220,7 @@ fn headers(check: &Http, url: &Url) -> Result<HeaderMap, String> {
     Ok(headers)
 }
 
-/// Name and password of a URL as credentials (RFC 7617 §2).
+/// Encodes the URL's user name and password as Basic credentials (RFC 7617 §2).
 fn basic(url: &Url) -> HeaderValue {
     let decode = |part: &str| decode_percent(part.as_bytes());
     let mut pair = decode(url.username());
@@ -229,7 +230,7 @@ fn basic(url: &Url) -> HeaderValue {
     HeaderValue::try_from(value).expect("base64 has no character that a header may not have")
 }
 
-/// Octets with `%XX` replaced by what it stands for (RFC 3986 §2.1).
+/// Decodes `%XX` escapes (RFC 3986 §2.1).
 fn decode_percent(octets: &[u8]) -> Vec<u8> {
     let digit = |octet: &u8| char::from(*octet).to_digit(16);
     let mut decoded = Vec::with_capacity(octets.len());

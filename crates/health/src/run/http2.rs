@@ -1,4 +1,4 @@
-//! HTTP/2 connections of checks, with little room for what the peer sends, and the HTTP/2 ping.
+//! HTTP/2 connections for checks, with small receive limits, and the HTTP/2 ping check.
 
 use futures_util::TryFutureExt;
 use h2::client::{Builder, Connection, SendRequest};
@@ -11,12 +11,13 @@ use super::dial::parse_target;
 use super::tls::Security;
 use super::{Outcome, Run, passing};
 
-/// Octets that the peer may send unasked on a connection.
+/// The flow-control window of a connection.
 const WINDOW_OCTETS: u32 = 64 * 1024;
-/// Octets of an answer's headers.
+/// Maximum size of a response's headers.
 const HEADER_OCTETS_MAX: u32 = 16 * 1024;
 
-/// Connects, over TLS if asked to, and opens HTTP/2. The connection must be driven during requests.
+/// Connects, optionally over TLS, and performs the HTTP/2 handshake. The caller must drive the
+/// connection during requests.
 pub(super) async fn open(
     run: Run<'_>,
     target: &Target,
@@ -38,7 +39,7 @@ pub(super) async fn open(
 pub(super) async fn ping(run: Run<'_>, target: &str, security: Option<Security<'_>>) -> Outcome {
     let unreached = |error| format!("Failed to dial to {target}: {error}");
     let parsed = parse_target(target).map_err(unreached)?;
-    // The connection would end with its last sender.
+    // The connection closes when its last sender is dropped.
     let (_sender, mut connection) = open(run, &parsed, security).await.map_err(unreached)?;
     let pinger = connection.ping_pong();
     let mut pinger = pinger.ok_or("HTTP2 ping failed: the connection has no room for a ping")?;

@@ -1,10 +1,10 @@
-//! Runners: one for each type of check. Each carries out one run and says how it went.
+//! Check runners, one per check type. Each executes one run and returns its result.
 //!
-//! A run never panics, holds a bounded amount of memory whatever its peer sends, and ends within
-//! the time that the check allows. Dropping it ends it at once, with every program it started. What
-//! goes wrong is a text, since all that becomes of it is the check's output.
+//! A run never panics, uses bounded memory whatever the peer sends, and finishes within the check's
+//! timeout. Dropping it cancels it immediately and kills any process it spawned. Errors are
+//! strings, since they only become the check's output.
 //!
-//! Wording follows the reference where its operators match on it.
+//! Messages follow Consul's wording where operators match on it.
 
 mod alias;
 mod dial;
@@ -36,10 +36,10 @@ use self::dial::Dialer;
 pub use self::tls::Roots;
 use self::tls::{Protocol, Security, Tls};
 
-/// Octets of a text that says why a run failed.
+/// Maximum size of a failure message.
 const FAILURE_OCTETS_MAX: usize = 4_096;
 
-/// Where runners find what they need on this machine.
+/// Host-specific settings of the runners.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct RunnerConfig {
     /// Socket of the container engine. Default `/var/run/docker.sock`.
@@ -50,7 +50,8 @@ pub struct RunnerConfig {
     pub roots: Roots,
 }
 
-/// Carries out runs. What they share (trusted certificates, the bound of name lookups) is here.
+/// Executes check runs, and holds what they share: trusted certificates and the limit on name
+/// lookups.
 #[derive(Debug)]
 pub struct Runner {
     dialer: Dialer,
@@ -58,7 +59,7 @@ pub struct Runner {
     docker_socket: PathBuf,
 }
 
-/// When a run must have ended.
+/// The deadline of a run.
 #[derive(Clone, Copy, Debug)]
 struct Deadline {
     at: Instant,
@@ -67,7 +68,7 @@ struct Deadline {
 
 impl Deadline {
     fn after(limit: Duration) -> Self {
-        // A limit beyond the clock is as good as a day.
+        // Cap the timeout at a day, so that the addition cannot overflow.
         let longest = Duration::from_secs(86_400);
         Self {
             at: clock::now() + limit.min(longest),
@@ -75,12 +76,12 @@ impl Deadline {
         }
     }
 
-    /// The result of `work`, or `None` where it has none in time.
+    /// Awaits `work`. Returns `None` if the deadline passes first.
     async fn within<T>(self, work: impl Future<Output = T>) -> Option<T> {
         tokio::time::timeout_at(self.at, work).await.ok()
     }
 
-    /// Awaits `work`, which fails with a text; `late` words the failure after the deadline.
+    /// Awaits `work`. If the deadline passes first, fails with the message from `on_timeout`.
     async fn or_late<T>(
         self,
         work: impl Future<Output = Result<T, String>>,
@@ -91,20 +92,21 @@ impl Deadline {
     }
 }
 
-/// The means and the bounds of one run.
+/// The shared resources and the limits of one run.
 #[derive(Clone, Copy)]
 struct Run<'a> {
     runner: &'a Runner,
     deadline: Deadline,
-    /// Most octets of the peer's output that are kept.
+    /// Maximum bytes of the peer's output that are retained.
     octets_max: usize,
 }
 
-/// The report of a run, or the failure that makes it critical.
+/// The result of a run, or the failure message that makes the check critical.
 type Outcome = Result<Report, String>;
 
 impl Run<'_> {
-    /// Connects to `target`, over TLS where there is `security`. `late` words a late handshake.
+    /// Connects to `target`, over TLS if `security` is given. `on_timeout` builds the error for a
+    /// handshake timeout.
     async fn connect(
         self,
         target: &Target,
@@ -119,7 +121,7 @@ impl Run<'_> {
         Ok(Box::new(self.deadline.or_late(secured, late).await?))
     }
 
-    /// Awaits the peer's answer until the deadline.
+    /// Awaits the peer's response until the deadline.
     async fn answer<T>(self, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
         let late = |limit| format!("no answer within {limit:?}");
         self.deadline.or_late(work, late).await
@@ -127,7 +129,7 @@ impl Run<'_> {
 }
 
 impl Runner {
-    /// A runner.
+    /// Creates a runner.
     pub fn new(config: RunnerConfig) -> Self {
         Self {
             dialer: Dialer::new(),
@@ -136,16 +138,16 @@ impl Runner {
         }
     }
 
-    /// Opens `networks` to checks, also where they are link-local or have metadata services of
-    /// clouds, which are closed otherwise. Replaces those of before.
+    /// Sets the networks that checks may reach even if they are link-local or host cloud metadata
+    /// services, which are otherwise blocked.
     pub fn allow(&self, networks: Vec<Network>) {
         self.dialer.guard.allow(networks);
     }
 
-    /// Sends the request of `http` as a check would, for a caller that is no check.
+    /// Sends the request `http` as a check would, for callers other than checks.
     ///
     /// # Errors
-    /// No answer within `limit`, or none with a status of 2xx.
+    /// No response within `timeout`, or a status other than 2xx.
     pub async fn request(&self, http: &Http, limit: Duration) -> Result<Box<str>, Box<str>> {
         let run = Run {
             runner: self,
@@ -159,10 +161,10 @@ impl Runner {
         }
     }
 
-    /// Carries out one run of a check. At most `octets_max` octets of what the peer says are kept.
-    /// `probe` looks up what an alias follows.
+    /// Executes one run of a check, retaining at most `max_output_bytes` of the peer's output.
+    /// `resolver` looks up the target of an alias.
     ///
-    /// TTL and maintenance checks never run; given here, they are critical.
+    /// TTL and maintenance checks never run; passing one here yields a critical result.
     pub async fn run(
         &self,
         mechanism: &Mechanism,
@@ -219,7 +221,7 @@ impl Runner {
             }
             Mechanism::Ttl(_) | Mechanism::Maintenance => Err("this check does not run".to_owned()),
         };
-        // A failure may quote what the peer has sent, so it is cut.
+        // A failure message may quote the peer, so truncate it.
         outcome.unwrap_or_else(|failure| {
             let output = text(failure.as_bytes(), FAILURE_OCTETS_MAX);
             report(Status::Critical, output)

@@ -1,4 +1,4 @@
-//! Programs: an exit code of 0 is passing, 1 a warning, anything else critical.
+//! Script and OS service checks. Exit code 0 is passing, 1 is warning, anything else is critical.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
@@ -9,7 +9,7 @@ use herald_types::Status;
 use super::{Outcome, Run, passing, report};
 use crate::subprocess::Program;
 
-/// The program that asks the service manager.
+/// The program that queries the service manager.
 const SERVICE_MANAGER: &str = "systemctl";
 
 pub(super) async fn run(run: Run<'_>, args: &[String]) -> Outcome {
@@ -22,7 +22,7 @@ pub(super) async fn run(run: Run<'_>, args: &[String]) -> Outcome {
     Ok(report(judge_code(status.code().map(i64::from)), output))
 }
 
-/// State of a service of the operating system, as its manager tells it.
+/// Checks an operating system service by querying the service manager.
 pub(super) async fn os_service(run: Run<'_>, name: &str) -> Outcome {
     let args = [SERVICE_MANAGER, "is-active", "--", name].map(str::to_owned);
     let failed = |error| format!("no service manager to ask about service {name:?}: {error}");
@@ -35,12 +35,12 @@ pub(super) async fn os_service(run: Run<'_>, name: &str) -> Outcome {
     Ok(passing(format!("Service {name:?} is healthy: {said}")))
 }
 
-/// The output of a check whose program did not end within `limit`.
+/// Returns the output of a check whose program exceeded `limit`.
 pub(super) fn late(limit: Duration) -> String {
     format!("Timed out ({limit:?}) running check")
 }
 
-/// The status for an exit code; without one, a signal ended the program.
+/// Maps an exit code to a status. `None` means that a signal killed the program.
 pub(super) fn judge_code(code: Option<i64>) -> Status {
     match code {
         Some(0) => Status::Passing,
@@ -49,7 +49,7 @@ pub(super) fn judge_code(code: Option<i64>) -> Status {
     }
 }
 
-/// Runs a program, and returns its exit status and output; `None` if it did not end in time.
+/// Runs a program and returns its exit status and output, or `None` on timeout.
 async fn carry_out(run: Run<'_>, args: &[String]) -> Result<Option<(ExitStatus, String)>, String> {
     let end = Program::start(args, &[])?.finish(&[], run.octets_max);
     run.deadline.within(end).await.transpose()

@@ -1,4 +1,4 @@
-//! TCP: a connection can be made, and secured where the check asks for that.
+//! TCP checks: pass if a connection, and optionally a TLS handshake, succeeds.
 
 use super::dial::parse_target;
 use super::tls::Security;

@@ -1,4 +1,4 @@
-//! TLS of checks: the trusted authorities, and the name that a certificate must have.
+//! TLS for checks: the trusted CAs and server name verification.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,27 +13,27 @@ use herald_base::tls::{Trust, in_plain_words, system_authorities};
 /// The certificate authorities that checks trust.
 #[derive(Clone, Debug)]
 pub enum Roots {
-    /// Those of the system; `SSL_CERT_FILE` and `SSL_CERT_DIR` name others.
+    /// The system's. `SSL_CERT_FILE` and `SSL_CERT_DIR` override their location.
     System,
-    /// These alone.
+    /// Only these.
     Given(Vec<CertificateDer<'static>>),
 }
 
 /// The application protocol over TLS (ALPN).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
-    /// Whatever the server speaks.
+    /// No protocol is negotiated.
     Any,
     Http1,
     Http2,
 }
 
-/// How one check wants its connection secured.
+/// The TLS options of one check.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Security<'a> {
     /// Whether any certificate is accepted.
     pub(super) skip_verify: bool,
-    /// Name that the certificate must have; that of the target where empty.
+    /// Server name to verify. Empty means the target's host.
     pub(super) server_name: &'a str,
     pub(super) protocol: Protocol,
 }
@@ -48,12 +48,12 @@ impl<'a> Security<'a> {
     }
 }
 
-/// Secures connections. Trusted certificates are read when the first check needs them: most agents
-/// have none that does.
+/// Performs TLS handshakes for checks. Trusted certificates are loaded on first use, since most
+/// agents never need them.
 #[derive(Debug)]
 pub(super) struct Tls {
     roots: Roots,
-    /// By protocol, then by whether any certificate is accepted.
+    /// Indexed by protocol, then by `skip_verify`.
     configs: [[OnceLock<Arc<ClientConfig>>; 2]; 3],
 }
 
@@ -65,8 +65,8 @@ impl Tls {
         }
     }
 
-    /// Shakes hands over `stream`, with `host` as its name where the check gives none. The caller
-    /// bounds the wait.
+    /// Performs the handshake over `stream`, using `host` if the check sets no server name. The
+    /// caller applies the timeout.
     pub(super) async fn secure(
         &self,
         stream: TcpStream,
@@ -114,7 +114,7 @@ impl Tls {
             Protocol::Http1 => vec![b"http/1.1".to_vec()],
             Protocol::Http2 => vec![b"h2".to_vec()],
         };
-        // Each run is a fresh look at the peer, and resumed sessions would be kept for all peers.
+        // Each run must test a full handshake, and resumption would store sessions for all peers.
         config.resumption = rustls::client::Resumption::disabled();
         Ok(config)
     }

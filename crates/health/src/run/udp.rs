@@ -1,7 +1,7 @@
-//! UDP: passes unless the peer's system reports the port as closed.
+//! UDP checks: pass unless the peer reports the port as closed.
 //!
-//! An empty datagram is sent, which no service can mistake for a request. An answer is passing, and
-//! so is silence; only the refusal that the peer's system sends for a closed port is critical.
+//! The check sends an empty datagram, which no service can mistake for a request. A response and
+//! silence both pass. Only the "port unreachable" error is critical.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use herald_client::exchange::reason;
 use super::dial::parse_target;
 use super::{Deadline, Outcome, Run, passing};
 
-/// How long a refusal is waited for: it takes one round trip, and silence is not worth more.
+/// How long to wait for a "port unreachable" error, which takes one round trip.
 const SILENCE: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(run: Run<'_>, target: &str) -> Outcome {

@@ -1,7 +1,8 @@
-//! Keeps the output pipe of a finished program readable for the daemons that it has started.
+//! Keeps the output pipe of an exited process readable for the daemons it started.
 //!
-//! A write to a pipe without a reader raises SIGPIPE. So a `cat` discards the output until the last writer has
-//! gone. Unlike a task, it outlives a restart of the agent and takes none of its descriptors.
+//! A write to a pipe without a reader raises SIGPIPE, so a `cat` discards the output until the last
+//! writer is gone. Unlike a task, it survives an agent restart and uses none of the agent's
+//! descriptors.
 
 use std::fs::File;
 use std::io;
@@ -28,7 +29,8 @@ pub(super) fn discard(pipe: Receiver) -> io::Result<()> {
     if Handle::try_current().is_ok() && cat.spawn().is_ok() {
         return Ok(());
     }
-    // An image may have no `cat`. The thread ends with the last writer, so no stop can wait for it.
+    // A container image may have no `cat`. The thread runs until the last writer exits, so shutdown
+    // cannot wait for it.
     let thread = std::thread::Builder::new().name("herald-drain".to_owned());
     thread
         .spawn(move || io::copy(&mut pipe, &mut io::sink()))

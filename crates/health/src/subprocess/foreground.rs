@@ -1,11 +1,13 @@
-//! Runs a program in place of a command: that of `lock`, `watch` or `container`.
+//! Runs the child process of `lock`, `watch` or `container` in the foreground.
 //!
-//! The program shares the command's output, and its group gets the command's signals. It gets the terminal at
-//! once if that is its input, else when it first needs it: until then a pager or a calling script keeps it.
+//! The child shares the command's output, and its group receives the command's signals. It gets the
+//! terminal immediately if that is its stdin, otherwise when it first needs it, so that a pager or
+//! calling script keeps it until then.
 //!
-//! **Invariant**: the program's group is killed if this process drops it or dies before the program's end.
-//! **Invariant**: the terminal never leaves a program stopped while this process runs on.
-//! **Invariant**: waiting reaps every child of this process, so only one program may run at a time.
+//! **Invariant**: the child's group is killed if this process drops it, or dies before the child
+//! exits.
+//! **Invariant**: the terminal never leaves a child stopped while this process keeps running.
+//! **Invariant**: waiting reaps every child of this process, so only one may run at a time.
 
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
@@ -25,12 +27,12 @@ use super::terminal::{self, TerminalLoan};
 
 /// Time from SIGTERM to SIGKILL.
 const GRACE: Duration = Duration::from_secs(5);
-/// Time between two checks whether a terminated group has ended.
+/// Interval for polling whether a terminated group has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Time between two checks whether a process other than the group's leader waits for the terminal.
+/// Interval for polling whether a process other than the group leader is waiting for the terminal.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The standard input of a program.
+/// The standard input of the child.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     Null,
@@ -39,27 +41,28 @@ pub enum Input {
     Piped,
 }
 
-/// How a command treats signals while its program runs.
+/// How a command handles signals while its child runs.
 #[derive(Clone, Copy, Debug)]
 pub struct SignalPolicy {
-    /// Chooses the signals that end [`Foreground::wait`]. The program gets the others.
+    /// Selects the signals that interrupt [`Foreground::wait`]. The others are forwarded to the
+    /// child.
     pub interrupts: fn(Signal) -> bool,
-    /// Whether job control may stop the command along with its program.
+    /// Whether job control may suspend the command along with its child.
     pub may_suspend: bool,
 }
 
-/// The result of waiting for a program.
+/// The result of waiting for the child.
 #[derive(Debug)]
 pub enum Outcome {
-    /// The program has ended.
+    /// The child exited.
     Ended(ExitStatus),
-    /// The command is to end. The caller must [`Foreground::terminate`] the program.
+    /// The command must exit. The caller must [`Foreground::terminate`] the child.
     Interrupted,
-    /// The program needs the terminal, which another job has. The caller must terminate it.
+    /// The child needs the terminal, which another job has. The caller must terminate it.
     NeedsTerminal,
 }
 
-/// The end of a program that was told to end.
+/// The result of terminating the child.
 #[derive(Debug)]
 pub struct Termination {
     pub status: ExitStatus,
@@ -67,7 +70,7 @@ pub struct Termination {
     pub was_killed: bool,
 }
 
-/// A running program.
+/// A running foreground process.
 #[derive(Debug)]
 pub struct Foreground {
     group: Group,
@@ -76,17 +79,17 @@ pub struct Foreground {
     loan: Option<TerminalLoan>,
     /// The exit status of the group's leader, once it is reaped.
     status: Option<ExitStatus>,
-    /// Whether this process has sent the group a signal that may end it.
+    /// Whether this process has sent the group a potentially fatal signal.
     was_signalled: bool,
     sentinel: Option<ChildStdin>,
 }
 
 impl Foreground {
-    /// Starts `args` with `variables` added to the environment. [`Signals::listen`] must come first, or the
-    /// end of a quick program is missed.
+    /// Spawns `args` with `variables` added to the environment. Call [`Signals::listen`] first, or
+    /// the exit of a short-lived child is missed.
     ///
     /// # Errors
-    /// The program cannot be started.
+    /// The process cannot be spawned.
     pub fn start(
         args: &[String],
         variables: &[(&str, &str)],
@@ -112,15 +115,15 @@ impl Foreground {
         if input == Input::Inherited && io::stdin().is_terminal() {
             program.lend_terminal();
         }
-        // The kernel ends all processes of a container with its first one. An image without a shell has to do
-        // without the sentinel.
+        // The kernel kills all processes of a container when PID 1 exits. An image without a shell
+        // has to do without the watchdog.
         if std::process::id() != 1 {
             program.sentinel = sentinel(program.group).ok().flatten();
         }
         Ok(program)
     }
 
-    /// Returns the process id of the program.
+    /// Returns the child's process ID.
     pub fn id(&self) -> i32 {
         self.group.0.as_raw()
     }
@@ -130,7 +133,8 @@ impl Foreground {
         self.stdin.take()
     }
 
-    /// Waits for the program's end, and passes signals and the terminal on meanwhile. Cancel safe.
+    /// Waits for the child to exit, forwarding signals and lending the terminal meanwhile. Cancel
+    /// safe.
     pub async fn wait(&mut self, signals: &mut Signals) -> Outcome {
         loop {
             let stop = self.reap();
@@ -160,7 +164,7 @@ impl Foreground {
                     suspend();
                     self.group.signal(SIGCONT);
                 }
-                // SIGTTIN and SIGTTOU are about another process of this group, such as a pager.
+                // SIGTTIN and SIGTTOU concern another process of this group, such as a pager.
                 SIGCHLD | SIGTSTP | SIGTTIN | SIGTTOU => {}
                 signal => {
                     self.was_signalled |= is_fatal(signal);
@@ -170,7 +174,7 @@ impl Foreground {
         }
     }
 
-    /// Sends the group SIGTERM, and SIGKILL after 5 s, and waits for its end.
+    /// Sends the group SIGTERM, then SIGKILL after 5 s, and waits for it to exit.
     pub async fn terminate(&mut self) -> Termination {
         self.was_signalled = true;
         self.group.signal(SIGTERM);
@@ -178,7 +182,7 @@ impl Foreground {
         self.group.signal(SIGCONT);
         let group_end = async {
             self.reap();
-            // A shell ends at once, while the programs that it has started may still clean up.
+            // A shell exits immediately, while its children may still be cleaning up.
             while self.group.exists() {
                 sleep(POLL_INTERVAL).await;
                 self.reap();
@@ -198,7 +202,7 @@ impl Foreground {
         }
     }
 
-    /// Cleans up after the group's leader has ended.
+    /// Cleans up after the group leader has exited.
     async fn finish(&mut self, status: ExitStatus) -> Outcome {
         let signal = status
             .signal()
@@ -207,7 +211,8 @@ impl Foreground {
             matches!(signal, SIGINT | SIGQUIT) && self.loan.is_some() && !self.was_signalled
         };
         let typed = signal.filter(is_typed);
-        // A signal may have ended a shell and not its workers. What a program leaves behind by itself stays.
+        // A signal may have killed a shell but not its children. After a normal exit, daemons are
+        // left running.
         if self.was_signalled || status.signal().is_some() {
             self.terminate().await;
         }
@@ -222,8 +227,8 @@ impl Foreground {
         Outcome::Ended(status)
     }
 
-    /// Reaps all children that have ended, adopted orphans too. Returns the signal
-    /// that has stopped the program, if any.
+    /// Reaps all exited children, including adopted orphans. Returns the signal that stopped the
+    /// child, if any.
     fn reap(&mut self) -> Option<Signal> {
         let mut stop = None;
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
@@ -239,16 +244,17 @@ impl Foreground {
         stop
     }
 
-    /// Lets a program go on that `signal` has stopped. Returns `false` if it cannot.
+    /// Resumes a child that `signal` stopped. Returns `false` if that is not possible.
     fn resume(&mut self, signal: Signal) -> bool {
-        // Whoever sends SIGSTOP, such as a debugger, also resumes the program.
+        // The sender of SIGSTOP, such as a debugger, is responsible for resuming the child.
         if signal == SIGSTOP {
             return true;
         }
         let lacks_terminal = signal != SIGTSTP && !self.lend_terminal();
         let is_typed = signal == SIGTSTP && self.loan.is_some();
         if (lacks_terminal || is_typed) && self.may_suspend() {
-            // The shell knows only this group as its job. It reports the stop, and `fg` ends it.
+            // The shell's job is this process's group. Stop it, so that the shell reports the stop
+            // and `fg` resumes it.
             self.loan = None;
             Group(getpgrp()).signal(SIGSTOP);
         } else if lacks_terminal {
@@ -258,10 +264,10 @@ impl Foreground {
         true
     }
 
-    /// Moves the program to the foreground, and tells whether it is there.
+    /// Moves the child to the foreground. Returns whether it has the terminal.
     fn lend_terminal(&mut self) -> bool {
         if !self.loan.as_ref().is_some_and(TerminalLoan::is_current) {
-            // The old loan goes first, or its end would undo the new one.
+            // Drop the old loan first, or its drop would undo the new one.
             self.loan = None;
             self.loan = TerminalLoan::begin(self.group);
         }
@@ -279,13 +285,14 @@ impl Drop for Foreground {
             self.group.signal(SIGKILL);
         }
         if let Some(sentinel) = &mut self.sentinel {
-            // This fails only if the sentinel has gone already.
+            // This fails only if the watchdog has already exited.
             drop(sentinel.write_all(b"\n"));
         }
     }
 }
 
-/// Starts a shell that kills `group` if the returned pipe closes without a line, as when this process gets SIGKILL.
+/// Spawns a shell that kills `group` if the returned pipe closes without a line, as when this
+/// process gets SIGKILL.
 fn sentinel(group: Group) -> io::Result<Option<ChildStdin>> {
     let script = format!("read -r line || kill -s KILL -- -{}", group.0);
     let mut command = Group::command(&["/bin/sh".to_owned(), "-c".to_owned(), script])?;

@@ -1,4 +1,4 @@
-//! The process group that every child program leads.
+//! The process group that each child process leads.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
@@ -8,12 +8,12 @@ use nix::errno::Errno;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-/// A process group, named by the process id of its leader.
+/// A process group, identified by the process ID of its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Group(pub(super) Pid);
 
 impl Group {
-    /// Makes a command that runs `args` as the leader of a new group.
+    /// Builds a command that runs `args` as the leader of a new group.
     pub(super) fn command(args: &[String]) -> io::Result<Command> {
         let (name, rest) = args
             .split_first()
@@ -27,20 +27,20 @@ impl Group {
         Self(Pid::from_raw(process_id.cast_signed()))
     }
 
-    /// Sends `signal` to all its processes.
+    /// Sends `signal` to all processes of the group.
     pub(super) fn signal(self, signal: Signal) {
         // This fails only if no process is left that may be signalled.
         let _ = killpg(self.0, signal);
     }
 
-    /// Whether the terminal has stopped one of its processes. Only a parent is told of that, so this reads
-    /// `/proc`, and is `false` without it.
+    /// Returns whether the terminal has stopped a process of the group. Only a parent is notified
+    /// of that, so this reads `/proc`, and returns `false` without it.
     pub(super) fn waits_for_terminal(self) -> bool {
         let mut processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
         processes.any(|process| {
             let stat = std::fs::read_to_string(process.path().join("stat")).unwrap_or_default();
-            // proc_pid_stat(5): the state and the group are the first and third field behind the name.
-            // The last one has the signal, or 0 where the kernel does not tell it.
+            // proc_pid_stat(5): the state and the group are the first and third fields after the
+            // name. The last field is the signal, or 0 if the kernel does not report it.
             let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
             let fields: Vec<_> = fields.split_whitespace().collect();
             matches!(fields[..], ["T", _, group, .., signal]
@@ -48,7 +48,7 @@ impl Group {
         })
     }
 
-    /// Whether it has a process. One of another user counts, as after `sudo`.
+    /// Returns whether the group has any process, including those of another user, as after `sudo`.
     pub(super) fn exists(self) -> bool {
         killpg(self.0, None) != Err(Errno::ESRCH)
     }

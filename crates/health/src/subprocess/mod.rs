@@ -1,10 +1,13 @@
-//! Runs child programs. Each leads a process `group`, so that it can be ended with everything it started.
+//! Runs child processes. Each leads a process `group`, so that it can be killed with all its
+//! descendants.
 //!
-//! A [`Foreground`] program stands in for a command, and gets its `signals` and its `terminal`. A [`Program`] runs
-//! in the background of an agent, for a check, a watch or `herald exec`. Its output and errors share one pipe and
-//! keep their order. What it leaves behind may hold that pipe open: nothing waits for that, and `drain` reads it.
+//! A [`Foreground`] process runs on behalf of a command, and receives its `signals` and its
+//! `terminal`. A [`Program`] runs in the background of an agent, for a check, a watch or
+//! `herald exec`. Its stdout and stderr share one pipe, which preserves their order. Daemons that
+//! it leaves behind may hold the pipe open: nothing waits for them, and `drain` discards their
+//! output.
 //!
-//! **Invariant**: a program that is dropped before its end is killed with all of its group.
+//! **Invariant**: a process that is dropped before it exits is killed with its whole group.
 
 mod drain;
 mod foreground;
@@ -32,16 +35,16 @@ use group::Group;
 pub use signals::{Signals, is_fatal};
 pub(crate) use tail::Tail;
 
-/// Octets read at a time.
+/// Size of one read.
 const READ_OCTETS: usize = 8 * 1024;
-/// Most reads once a program has ended: enough for what a pipe may hold, with some to spare.
+/// Maximum reads after the process has exited: a full pipe, with some to spare.
 const LAST_READS_MAX: usize = 128;
 
-/// The last output of a program that tried to use the terminal.
+/// The final output of a process that tried to use the terminal.
 const NO_TERMINAL: &str = "killed: a program that the agent runs cannot use the terminal\n";
 
-/// Variables of the agent that its programs do not get: its tokens, and what systemd tells the
-/// agent alone.
+/// Environment variables that child processes do not inherit: the agent's tokens and its systemd
+/// variables.
 const WITHHELD: [&str; 10] = [
     "CONSUL_HTTP_AUTH",
     "CONSUL_HTTP_TOKEN",
@@ -55,29 +58,29 @@ const WITHHELD: [&str; 10] = [
     "NOTIFY_SOCKET",
 ];
 
-/// A running program.
+/// A running background process.
 #[derive(Debug)]
 pub struct Program {
     child: Child,
     /// `None` only during the drop.
     pipe: Option<Receiver>,
-    /// SIGCHLD, if the agent has a terminal that could stop the program.
+    /// SIGCHLD, if the agent has a terminal that could stop the process.
     child_changes: Option<unix::Signal>,
     /// Whether anything still holds the pipe open for writing.
     is_open: bool,
     last_reads: usize,
 }
 
-/// The next thing that a program does.
+/// The next event from a process.
 #[derive(Debug)]
 pub enum Step {
-    /// It wrote these octets.
+    /// The process wrote these bytes.
     Output(Vec<u8>),
-    /// It has ended, and all of its output was given before.
+    /// The process exited. All its output has been returned.
     End(ExitStatus),
 }
 
-/// Gives the arguments that have the user's shell run `script`.
+/// Returns the arguments that run `script` in the user's shell.
 pub fn shell(script: &str) -> Vec<String> {
     let shell = std::env::var("SHELL").ok().filter(|it| !it.is_empty());
     let shell = shell.unwrap_or_else(|| "/bin/sh".to_owned());
@@ -85,10 +88,10 @@ pub fn shell(script: &str) -> Vec<String> {
 }
 
 impl Program {
-    /// Starts the program that `args` name, with `variables` added to its environment.
+    /// Spawns the command `args`, with `variables` added to its environment.
     ///
     /// # Errors
-    /// The reason in the words of Go, which operators match on.
+    /// The reason, in Go's wording, which operators match on.
     pub fn start(args: &[String], variables: &[(&str, &str)]) -> Result<Self, String> {
         let [name, ..] = args else {
             return Err("no program is given".to_owned());
@@ -118,7 +121,7 @@ impl Program {
             .kill_on_drop(true)
             .spawn()
             .map_err(failed)?;
-        // It holds this process's ends for writing.
+        // The command holds this process's copies of the pipe's write end.
         drop(command);
         Ok(Self {
             child,
@@ -129,10 +132,11 @@ impl Program {
         })
     }
 
-    /// Gives the program `input`, and waits for its status and the last `octets_max` octets of its output.
+    /// Writes `input` to stdin, and waits for the exit status and the last `max_bytes` bytes of
+    /// output.
     ///
     /// # Errors
-    /// The system does not tell how the program ended.
+    /// Waiting for the process failed.
     pub async fn finish(
         mut self,
         input: &[u8],
@@ -141,7 +145,7 @@ impl Program {
         let stdin = self.child.stdin.take();
         let feed = async {
             if let Some(mut stdin) = stdin {
-                // A program that does not read its input is not at fault.
+                // It is not an error if the process does not read its input.
                 drop(stdin.write_all(input).await);
             }
         };
@@ -157,10 +161,10 @@ impl Program {
         drive(end, feed).await
     }
 
-    /// Closes the program's input, and waits for its next step. Giving up the wait loses nothing.
+    /// Closes stdin and waits for the next event. Cancel-safe.
     ///
     /// # Errors
-    /// The system does not tell how the program ended.
+    /// Waiting for the process failed.
     pub async fn step(&mut self) -> Result<Step, String> {
         let mut buffer = vec![0; READ_OCTETS];
         let pipe = self.pipe.as_mut().expect("only the drop takes the pipe");
@@ -171,7 +175,7 @@ impl Program {
                 ended = self.child.wait() => {
                     let status = ended.map_err(|it| format!("cannot wait for the program: {it}"))?;
                     self.last_reads += 1;
-                    // Not through the runtime, which may not know yet that the pipe has something.
+                    // Read directly: the runtime may not have seen yet that the pipe is readable.
                     match unistd::read(&*pipe, &mut buffer) {
                         Ok(count @ 1..) if self.last_reads <= LAST_READS_MAX => break count,
                         _ => return Ok(Step::End(status)),
@@ -206,7 +210,8 @@ impl Drop for Program {
     }
 }
 
-/// Kills the group of a child that waits for the terminal, as `sudo` and `ssh` do. It would never get it.
+/// Kills the group of a child that is stopped waiting for the terminal, as `sudo` and `ssh` do. It
+/// would wait forever.
 fn kill_if_stopped_by_terminal(child: &Child) -> bool {
     let Some(group) = child.id().map(Group::led_by) else {
         return false;

@@ -1,6 +1,6 @@
-//! Catches the signals of a command that runs programs in the foreground.
+//! Signal handling for commands that run a child in the foreground.
 //!
-//! Real-time signals keep their default action, since safe code cannot send them on.
+//! Real-time signals keep their default action, since safe code cannot forward them.
 
 use std::future::poll_fn;
 use std::io;
@@ -24,16 +24,17 @@ const UNCAUGHT: [Signal; 9] = [
 /// Signals that are caught even if the parent process had them ignored.
 const ALWAYS_CAUGHT: [Signal; 3] = [SIGCHLD, SIGINT, SIGTERM];
 
-/// All signals that this process gets. It must stay on the thread that made it.
+/// A stream of all signals that this process receives. Must stay on the thread that created it.
 #[derive(Debug)]
 pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Catches signals for the rest of this process's life. Those that it was started to ignore, as under
-    /// `nohup`, stay ignored here and in its programs. It also adopts their orphans from now on.
+    /// Installs signal handlers for the rest of the process's life, and makes it adopt orphaned
+    /// descendants. Signals that were ignored at startup, as under `nohup`, stay ignored here and
+    /// in children.
     ///
     /// # Errors
-    /// The system refuses a signal handler.
+    /// A signal handler cannot be installed.
     pub fn listen() -> io::Result<Self> {
         let ignored = ignored_mask().unwrap_or(0);
         let mut listeners = Vec::new();
@@ -42,20 +43,20 @@ impl Signals {
                 listeners.push((signal, unix::signal(SignalKind::from_raw(signal as i32))?));
             }
         }
-        // This thread can then write to the terminal, and take it back, while a program has it.
+        // Lets this thread write to the terminal, and take it back, while a child has it.
         SigSet::from(SIGTTOU).thread_block()?;
-        // A group exists until its orphans are reaped, and the init process of a container may never do that.
-        // Without this, the end of a group is only noticed later.
+        // A group exists until its orphans are reaped, which a container's init process may never
+        // do. If this call fails, the end of a group is merely noticed later.
         let _ = set_child_subreaper(true);
         Ok(Self(listeners))
     }
 
-    /// Waits for a signal that ends the command, while it runs no program. ^Z suspends it meanwhile.
+    /// Waits for a fatal signal while no child is running. ^Z suspends the process meanwhile.
     pub async fn interrupted(&mut self) {
         loop {
             match self.next().await {
                 SIGTSTP if has_job_control() => suspend(),
-                // What earlier programs have left behind must not stay as zombies.
+                // Reap the orphans of earlier children, so that they do not remain zombies.
                 SIGCHLD => while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {},
                 signal if is_fatal(signal) => return,
                 _ => {}
@@ -74,7 +75,8 @@ impl Signals {
         .await
     }
 
-    /// Starts `command` without the signal that [`Signals::listen`] blocks: a child inherits the mask.
+    /// Spawns `command` with SIGTTOU unblocked. [`Signals::listen`] blocks it, and a child inherits
+    /// the mask.
     pub(super) fn spawn(command: &mut Command) -> io::Result<Child> {
         let blocked = SigSet::from(SIGTTOU);
         blocked.thread_unblock()?;
@@ -84,7 +86,7 @@ impl Signals {
     }
 }
 
-/// Whether the default action of `signal` ends a process.
+/// Returns whether the default action of `signal` terminates a process.
 pub fn is_fatal(signal: Signal) -> bool {
     !matches!(
         signal,
@@ -92,7 +94,7 @@ pub fn is_fatal(signal: Signal) -> bool {
     )
 }
 
-/// Whether a shell could resume this process. Nobody resumes the group of a session's leader.
+/// Returns whether a shell could resume this process. Nothing resumes a session leader's group.
 pub(super) fn has_job_control() -> bool {
     getsid(None).is_ok_and(|session| session != getpgrp())
 }

@@ -1,8 +1,8 @@
-//! Keeps the end of a long output within bounds.
+//! Captures the end of a long output in bounded memory.
 
 use herald_types::excerpt::text;
 
-/// The last octets that were written, and how many there were in all.
+/// The last bytes written, and the total number written.
 #[derive(Debug)]
 pub(crate) struct Tail {
     kept: Vec<u8>,
@@ -19,7 +19,7 @@ impl Tail {
         }
     }
 
-    /// Takes more in. Holds at most twice what is kept in the end, and what came last.
+    /// Appends output. The buffer holds at most twice the limit, plus the latest chunk.
     pub(crate) fn push(&mut self, octets: &[u8]) {
         self.total = self
             .total
@@ -30,11 +30,11 @@ impl Tail {
         }
     }
 
-    /// The output, or its last octets under a line that says so.
+    /// Returns the output. If it was truncated, a first line says so.
     pub(crate) fn into_text(mut self) -> String {
         self.trim();
         let whole = u64::try_from(self.octets_max).unwrap_or(u64::MAX) >= self.total;
-        // A character that was cut is left out.
+        // Drop a partial UTF-8 character at the start.
         let cut = |octet: &u8| !whole && octet & 0b1100_0000 == 0b1000_0000;
         let start = self
             .kept

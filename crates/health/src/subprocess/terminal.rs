@@ -15,7 +15,8 @@ pub(super) fn open() -> Option<File> {
     File::open("/dev/tty").ok()
 }
 
-/// The terminal while a child has it. Dropping this takes it back, for which SIGTTOU must be blocked.
+/// A loan of the terminal to a child. Dropping it takes the terminal back, which requires SIGTTOU
+/// to be blocked.
 #[derive(Debug)]
 pub(super) struct TerminalLoan {
     terminal: File,
@@ -24,7 +25,7 @@ pub(super) struct TerminalLoan {
 }
 
 impl TerminalLoan {
-    /// Moves `borrower` to the foreground. `None` unless this process is there itself.
+    /// Moves `borrower` to the foreground. Returns `None` unless this process is in the foreground.
     pub(super) fn begin(borrower: Group) -> Option<Self> {
         let terminal = open().filter(|terminal| tcgetpgrp(terminal) == Ok(getpgrp()))?;
         let modes = tcgetattr(&terminal).ok()?;
@@ -36,14 +37,14 @@ impl TerminalLoan {
         })
     }
 
-    /// Whether the borrower is still in the foreground, or left nobody there. Otherwise a shell has
-    /// taken the terminal meanwhile.
+    /// Returns whether the borrower is still in the foreground, or the foreground group is gone.
+    /// Otherwise a shell has taken the terminal back.
     pub(super) fn is_current(&self) -> bool {
         let foreground = tcgetpgrp(&self.terminal).map(Group);
         foreground.is_ok_and(|group| group == self.borrower || !group.exists())
     }
 
-    /// Undoes the borrower's changes: a program that is killed at a password prompt leaves the echo off.
+    /// Restores the terminal modes: a process killed at a password prompt leaves echo off.
     pub(super) fn restore_modes(&self) {
         if self.is_current() {
             // This fails only after a hangup.

@@ -1,4 +1,4 @@
-//! `/v1/catalog`: nodes and services as registered, and registration past the agents.
+//! `/v1/catalog`: catalog reads, and registration that bypasses the agents.
 
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue};
@@ -23,10 +23,10 @@ use crate::json::{self, Json};
 use crate::read::{Get, look_up};
 use crate::routes::Routes;
 
-/// Names the node whose agent has what was removed, and brings it back.
+/// Response header that names the node whose agent owns the removed entry and will restore it.
 const OWNER: HeaderName = HeaderName::from_static("x-herald-owner");
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write("/v1/catalog/register", register)
@@ -42,16 +42,16 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read_below("/v1/catalog/node-services/", node_services)
 }
 
-/// `PUT /v1/catalog/register`: Writes a node, a service and checks into the catalog.
+/// `PUT /v1/catalog/register`: Registers a node, a service and checks directly in the catalog.
 ///
-/// The answer is `true` once the write is committed.
+/// Returns `true` once the write is committed.
 ///
 /// Body: `RegisterRequest`.
 /// Answer: boolean.
 ///
 /// # Errors
-/// 400: a field is invalid. 429: the catalog is full, or too many writes wait. 500: there is no
-/// leader, or no quorum in time; the write may still be committed.
+/// 400: a field is invalid. 429: the catalog is full, or too many writes are queued. 500: there is
+/// no leader, or no quorum was reached in time; the write may still be committed.
 async fn register(
     State(app): State<Shared>,
     caller: Caller,
@@ -83,15 +83,15 @@ async fn put_entries(
 
 /// `PUT /v1/catalog/deregister`: Removes a node, a service or a check from the catalog.
 ///
-/// The answer is `true`, also if there was nothing to remove.
+/// Returns `true`, even if there was nothing to remove.
 ///
-/// - `X-Herald-Owner`: The node whose agent is alive and will register the entry again.
+/// - `X-Herald-Owner`: The node whose agent is alive and will re-register the entry.
 ///
 /// Body: `DeregisterRequest`.
 /// Answer: boolean.
 ///
 /// # Errors
-/// 400: a field is invalid. 500: there is no leader, or no quorum in time.
+/// 400: a field is invalid. 500: there is no leader, or no quorum was reached in time.
 async fn deregister(
     State(app): State<Shared>,
     Context(mut context): Context,
@@ -99,6 +99,7 @@ async fn deregister(
 ) -> Result<Response, ApiError> {
     let (datacenter, deregistration) = body.validate()?;
     context.datacenter = datacenter;
+    // Look up the owner first, while the entry still exists.
     let owner = owner(&app, &context, &deregistration).await;
     app.api
         .write(&context, Deregister::by(None, deregistration))
@@ -110,7 +111,7 @@ async fn deregister(
     Ok(response)
 }
 
-/// The node that has what is to be removed, if its agent is alive.
+/// Returns the node that has the entry to be removed, if its agent is alive.
 async fn owner(
     app: &Shared,
     context: &RequestContext,
@@ -122,7 +123,7 @@ async fn owner(
 
         ..context.clone()
     };
-    // Without an answer the removal is tried all the same; its own error says what is wrong.
+    // If this read fails, the removal is still attempted and reports its own error.
     let state = app.api.excerpt(&context, Excerpt::Node(name)).await.ok()?;
     let entry = state.catalog.node(name)?;
     let there = match deregistration {
@@ -134,15 +135,14 @@ async fn owner(
     (there && alive).then(|| entry.node.name.clone())
 }
 
-/// `GET /v1/catalog/nodes?filter&near&node-meta`: Lists the nodes.
+/// `GET /v1/catalog/nodes?filter&near&node-meta`: Lists all nodes.
 ///
 /// Answer: list of `Node`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
     get.answer::<ListNodes>(&get.datacenter()?).await
 }
 
-/// `GET /v1/catalog/services?filter&node-meta&cached`: Lists the names of the services, each with
-/// its tags.
+/// `GET /v1/catalog/services?filter&node-meta&cached`: Lists all service names with their tags.
 ///
 /// Answer: map of list of string.
 async fn services(get: Get) -> Result<Response, ApiError> {
@@ -154,7 +154,7 @@ async fn services(get: Get) -> Result<Response, ApiError> {
 }
 
 /// `GET /v1/catalog/service/:service?filter&near&node-meta&tag&cached`: Lists the instances of a
-/// service, whatever their health.
+/// service, regardless of health.
 ///
 /// Answer: list of `ServiceNode`.
 async fn service(get: Get) -> Result<Response, ApiError> {
@@ -162,7 +162,7 @@ async fn service(get: Get) -> Result<Response, ApiError> {
     get.answer::<ServiceNodes>(&get.service()?).await
 }
 
-/// `GET /v1/catalog/connect/:service`: Gives an empty list, since herald has no service mesh.
+/// `GET /v1/catalog/connect/:service`: Returns an empty list, because herald has no service mesh.
 ///
 /// Answer: list of `ServiceNode`.
 async fn connect(get: Get) -> Result<Response, ApiError> {
@@ -170,16 +170,16 @@ async fn connect(get: Get) -> Result<Response, ApiError> {
         .await
 }
 
-/// `GET /v1/catalog/node/:node?filter`: Shows a node with its services by id.
+/// `GET /v1/catalog/node/:node?filter`: Returns a node with its services, keyed by ID.
 ///
-/// An unknown node gives `null`.
+/// Returns `null` for an unknown node.
 ///
 /// Answer: optional `NodeServices`.
 async fn node(get: Get) -> Result<Response, ApiError> {
     get.answer::<NodeServices>(&get.node()?).await
 }
 
-/// `GET /v1/catalog/node-services/:node?filter`: Shows a node with a list of its services.
+/// `GET /v1/catalog/node-services/:node?filter`: Returns a node with a list of its services.
 ///
 /// The list is `[]` for a node without services, and `null` for an unknown node.
 ///

@@ -1,4 +1,5 @@
-//! `/v1/internal/ui`: the data of the console. Four paths are Consul's, the others herald's own.
+//! `/v1/internal/ui`: data for the web console. Four endpoints are Consul's; the rest are specific
+//! to herald.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -19,7 +20,7 @@ use crate::read::Get;
 use crate::reply::without_consistency;
 use crate::routes::Routes;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/internal/ui/services", services)
@@ -33,9 +34,9 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read("/v1/internal/ui/history", history)
 }
 
-/// `GET /v1/internal/ui/services?filter`: Lists the services with their nodes and their numbers of checks.
+/// `GET /v1/internal/ui/services?filter`: Lists all services with their nodes and check counts.
 ///
-/// The filter selects instances, as that of `/v1/health/service` does.
+/// The filter selects instances, as in `/v1/health/service`.
 ///
 /// Answer: list of `ServiceSummary`.
 async fn services(get: Get) -> Result<Response, ApiError> {
@@ -47,7 +48,7 @@ async fn services(get: Get) -> Result<Response, ApiError> {
     answer.await.map(without_consistency)
 }
 
-/// `GET /v1/internal/ui/nodes?filter`: Lists the nodes with all their services and checks.
+/// `GET /v1/internal/ui/nodes?filter`: Lists all nodes with their services and checks.
 ///
 /// Answer: list of `NodeInfo`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
@@ -55,12 +56,12 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
     answer.map(without_consistency)
 }
 
-/// `GET /v1/internal/ui/node/:node`: Shows a node with all its services and checks.
+/// `GET /v1/internal/ui/node/:node`: Returns a node with its services and checks.
 ///
 /// Answer: `NodeInfo`.
 ///
 /// # Errors
-/// 404: there is no such node; the answer has an index all the same.
+/// 404: there is no such node; the response still has an index.
 async fn node(get: Get) -> Result<Response, ApiError> {
     let answer = get.read::<NodeInfo>(&get.node()?).await?;
     let encode = |mut rows: RowIter<'_, NodeInfo>| match rows.next() {
@@ -79,11 +80,12 @@ async fn catalog_overview(get: Get) -> Result<Response, ApiError> {
     answer.await.map(without_consistency)
 }
 
-/// `GET /v1/internal/ui/overview`: Tells what is down, why and since when, and whether there is a quorum.
+/// `GET /v1/internal/ui/overview`: Reports what is down, why and since when, and whether there is a
+/// quorum.
 ///
-/// It has at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale` it needs no leader,
-/// and answers at once before the bootstrap.
-/// A change of the voters alone ends no blocking query.
+/// Returns at most 20 `Causes` and 200 `Troubled` services, worst first. With `stale` it needs no
+/// leader, and responds immediately even before bootstrap. A change in the voters alone does not
+/// wake a blocking query.
 ///
 /// Answer: `Overview`.
 async fn overview(get: Get) -> Result<Response, ApiError> {
@@ -94,7 +96,8 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
         Ok(get.marked(json::body_response(json::to_vec(overview)?), meta))
     };
     if context.consistency == Consistency::Stale {
-        // Before the bootstrap there is not even a stale state, and a read would wait for a leader.
+        // Before bootstrap there is no state, not even a stale one, and a read would wait for a
+        // leader.
         let peers = app.api.look_up::<Peers>(context).await;
         if peers.map_err(ApiError::of_read)?.is_empty() {
             return respond(
@@ -106,7 +109,7 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
     let answer = get
         .read::<GetOverview>(&DatacenterRequest::default())
         .await?;
-    // The row borrows from the state, which must not be held while other servers are asked.
+    // The row borrows from the state, which must not be held during calls to other servers.
     let meta = answer.meta;
     let row = answer.encode(&app.turns, |mut rows| {
         encode(&rows.next().unwrap_or_default())
@@ -128,7 +131,8 @@ async fn overview(get: Get) -> Result<Response, ApiError> {
     respond(&overview.with_voters(voters, failed.count() as u64), meta)
 }
 
-/// `GET /v1/internal/ui/overview/services`: Lists each service with its instances that are up, and a reason.
+/// `GET /v1/internal/ui/overview/services`: Lists each service with how many of its instances are
+/// up, and a reason.
 ///
 /// Answer: list of `ServiceHealth`.
 async fn service_health(get: Get) -> Result<Response, ApiError> {
@@ -136,30 +140,34 @@ async fn service_health(get: Get) -> Result<Response, ApiError> {
         .await
 }
 
-/// `GET /v1/internal/ui/overview/nodes`: Lists each node with its instances that are up, and a reason.
+/// `GET /v1/internal/ui/overview/nodes`: Lists each node with how many of its instances are up, and
+/// a reason.
 ///
 /// Answer: list of `NodeHealth`.
 async fn node_health(get: Get) -> Result<Response, ApiError> {
     get.answer::<ListNodes>(&DatacenterRequest::default()).await
 }
 
-/// `GET /v1/internal/ui/locks`: Lists the locked keys with their sessions.
+/// `GET /v1/internal/ui/locks`: Lists locked keys with the sessions that hold them.
 ///
 /// Answer: list of `LockHolder`.
 async fn locks(get: Get) -> Result<Response, ApiError> {
     get.answer::<ListLocks>(&DatacenterRequest::default()).await
 }
 
-/// `GET /v1/internal/ui/history`: Lists changes of status, registration, membership and leadership, newest first.
+/// `GET /v1/internal/ui/history`: Lists status, registration, membership and leadership changes,
+/// newest first.
 ///
-/// The servers keep the newest 10,000. A long poll ends at any change, also one that is not selected.
+/// The servers retain the latest 10,000 changes. Any change wakes a blocking query, even one that
+/// the parameters exclude.
 ///
-/// - `service`: Keeps the changes of this service, and those in the health of the nodes that have it now.
-/// - `node`: Keeps the changes of this node and on it.
+/// - `service`: Returns only changes of this service, and health changes of the nodes that
+///   currently run it.
+/// - `node`: Returns only changes of this node and of what is registered on it.
 /// - `kind`: `status`, `registration`, `deregistration`, `membership` or `leadership`.
-/// - `since`: Keeps the changes from this time on, in milliseconds since 1970.
-/// - `until`: Keeps the changes up to this time, in milliseconds since 1970.
-/// - `limit`: Most changes, up to 10,000; 100 by default.
+/// - `since`: Returns only changes from this time on, in Unix milliseconds.
+/// - `until`: Returns only changes up to this time, in Unix milliseconds.
+/// - `limit`: Maximum number of changes, up to 10,000; 100 by default.
 ///
 /// Answer: list of `Change`.
 async fn history(get: Get) -> Result<Response, ApiError> {

@@ -1,4 +1,4 @@
-//! `/v1/coordinate`: where nodes are in the network, from which round-trip times are estimated.
+//! `/v1/coordinate`: network coordinates, from which round-trip times between nodes are estimated.
 
 use axum::body::HttpBody as _;
 use axum::extract::State;
@@ -20,7 +20,7 @@ use crate::read::{Get, look_up};
 use crate::reply;
 use crate::routes::Routes;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/coordinate/datacenters", datacenters)
@@ -31,7 +31,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 /// `GET /v1/coordinate/datacenters`: Lists the datacenters with the coordinates of their servers.
 ///
-/// Servers of herald keep the order of `/v1/catalog/datacenters`.
+/// herald servers return them in the same order as `/v1/catalog/datacenters`.
 ///
 /// Answer: list of `DatacenterRecord`.
 async fn datacenters(
@@ -41,9 +41,9 @@ async fn datacenters(
     look_up::<ListDatacenters>(app, token).await
 }
 
-/// `GET /v1/coordinate/nodes`: Lists the network coordinates of the nodes.
+/// `GET /v1/coordinate/nodes`: Lists the network coordinates of all nodes.
 ///
-/// - `segment`: Network segment. herald has none, so a name selects no node.
+/// - `segment`: Network segment. herald has no segments, so any name matches no nodes.
 ///
 /// Answer: list of `LocationRecord`.
 async fn nodes(get: Get) -> Result<Response, ApiError> {
@@ -56,9 +56,9 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
     Ok(reply::without_consistency(response))
 }
 
-/// `GET /v1/coordinate/node/:node`: Shows the network coordinate of a node.
+/// `GET /v1/coordinate/node/:node`: Returns the network coordinate of a node.
 ///
-/// - `segment`: Network segment. herald has none, so a name selects no node.
+/// - `segment`: Network segment. herald has no segments, so any name matches no nodes.
 ///
 /// Answer: list of `LocationRecord`.
 ///
@@ -67,16 +67,18 @@ async fn nodes(get: Get) -> Result<Response, ApiError> {
 async fn node(get: Get) -> Result<Response, ApiError> {
     let (request, in_segment) = (get.node()?, names_segment(&get.query)?);
     let response = get.answer::<OfNode>(&request).await?;
+    // The rows are already encoded, so an empty list is recognised by its length.
     if in_segment || response.body().size_hint().exact() == Some(NO_ROWS.len() as u64) {
         return Ok(StatusCode::NOT_FOUND.into_response());
     }
     Ok(reply::without_consistency(response))
 }
 
-/// Whether the query names a network segment. herald has none, so no node is in it.
+/// Returns whether the query names a network segment. herald has no segments, so none contains a
+/// node.
 ///
 /// # Errors
-/// 400: the query has a filter, which these reads do not apply.
+/// 400: the query has a filter, which these endpoints do not support.
 fn names_segment(query: &Query) -> Result<bool, ApiError> {
     if let Some(filter) = query.get_filled("filter").map(cut) {
         let text = format!("query parameter filter={filter} is not supported by this read");
@@ -89,7 +91,7 @@ impl From<LocationError> for ApiError {
     fn from(error: LocationError) -> Self {
         let text = error.to_string();
         match error {
-            // As clients know it.
+            // Clients expect Consul's status here.
             LocationError::Coordinate(_) => Self::internal(text),
             LocationError::NoNode
             | LocationError::Name(_)
@@ -107,13 +109,13 @@ impl ApiBody for CoordinateUpdate<'_> {
 
 /// `PUT /v1/coordinate/update?dc`: Sets the network coordinate of a node.
 ///
-/// The change takes up to five seconds to show. It has no effect for an unknown node.
+/// The change takes up to five seconds to become visible. It is ignored for an unknown node.
 ///
 /// Body: `CoordinateUpdate`.
 ///
 /// # Errors
-/// 400: a field is missing or wrong. 429: too many updates wait. 500: the coordinate does not fit
-/// the others, or a client agent reaches no server.
+/// 400: a field is missing or invalid. 429: too many updates are queued. 500: the coordinate is
+/// incompatible with the others, or a client agent cannot reach a server.
 async fn update(
     State(app): State<Shared>,
     Context(mut context): Context,

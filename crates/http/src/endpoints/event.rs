@@ -1,4 +1,4 @@
-//! `/v1/event`: what users tell all agents of the datacenter.
+//! `/v1/event`: user events, which are broadcast to all agents of a datacenter.
 
 use std::sync::Arc;
 
@@ -24,10 +24,10 @@ use crate::query::Query;
 use crate::routes::Routes;
 use crate::{Shared, reply};
 
-/// Index of a list without events: clients take 0 for "no index" and would never wait.
+/// The index of an empty event list. Clients treat 0 as "no index" and would never block.
 const NO_EVENT: u64 = 1;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write_below("/v1/event/fire/", fire)
@@ -64,20 +64,20 @@ impl<'a> EventShape<'a> {
     }
 }
 
-/// `PUT /v1/event/fire/:name?dc`: Sends an event to the agents of a datacenter.
+/// `PUT /v1/event/fire/:name?dc`: Broadcasts a user event to the agents of a datacenter.
 ///
 /// The body is the payload of the event.
 ///
-/// - `node`: Regular expression for the names of the nodes that keep the event.
-/// - `service`: Regular expression for a service that these nodes must have.
-/// - `tag`: Regular expression for a tag of that service.
+/// - `node`: Regular expression; only nodes with a matching name accept the event.
+/// - `service`: Regular expression; only nodes with a matching service accept the event.
+/// - `tag`: Regular expression that a tag of that service must match.
 ///
 /// Body: octets.
 /// Answer: object.
 ///
 /// # Errors
-/// 400: the name is missing, a filter is invalid, or the event has more than 512 octets. 500: the
-/// agent stops; nothing was sent.
+/// 400: the name is missing, a filter is invalid, or the event exceeds 512 bytes. 500: the agent is
+/// stopping; nothing was sent.
 async fn fire(
     State(app): State<Shared>,
     Context(context): Context,
@@ -98,16 +98,17 @@ async fn fire(
     Ok(Json(EventShape::new(&event)).into_response())
 }
 
-/// `GET /v1/event/list?index&wait`: Lists the latest events that this agent has kept, oldest first.
+/// `GET /v1/event/list?index&wait`: Lists the most recent events that this agent has accepted,
+/// oldest first.
 ///
-/// - `name`: Keeps only the events of this name.
-/// - `X-Consul-Index`: Follows from the id of the last event, and has no order. A long poll waits
-///   while it equals `index`.
+/// - `name`: Returns only events with this name.
+/// - `X-Consul-Index`: Derived from the ID of the last event, so it is not monotonic. A blocking
+///   query waits while it equals `index`.
 ///
 /// Answer: list of object.
 ///
 /// # Errors
-/// 500: the agent stops.
+/// 500: the agent is stopping.
 async fn list(
     State(app): State<Shared>,
     Context(context): Context,
@@ -126,10 +127,11 @@ async fn list(
             .filter(|event| wanted.is_none_or(|name| event.name == name));
         let shown: Vec<&Arc<Event>> = shown.collect();
         let index = Index(shown.last().map_or(NO_EVENT, |event| event.index()));
+        // The index is not monotonic, so only equality means that nothing is new.
         if context.index == Some(index) && !timed_out {
             let next = async {
                 if recent.changed().await.is_err() {
-                    // No further event comes.
+                    // The sender is gone, so only the timeout or shutdown can end the wait.
                     std::future::pending::<()>().await;
                 }
             };

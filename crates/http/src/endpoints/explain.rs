@@ -1,4 +1,4 @@
-//! `/v1/dns/explain`: why a DNS question gets the answer that it gets.
+//! `/v1/dns/explain`: explains how this agent answers a DNS question.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -19,23 +19,23 @@ use crate::query::Query;
 use crate::routes::Routes;
 use crate::{App, Shared};
 
-/// Longest wait of a client agent for the times of checks.
+/// How long a client agent waits for a server to supply check timestamps.
 const TIMES_WAIT: Duration = Duration::from_secs(1);
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes.read("/v1/dns/explain", explain)
 }
 
-/// `GET /v1/dns/explain`: Explains the answer of this agent's DNS to a question.
+/// `GET /v1/dns/explain`: Explains how this agent answers a DNS question.
 ///
-/// - `name` (required): Name of the question.
-/// - `type`: Record type of the question; `A` by default.
+/// - `name` (required): DNS name to query.
+/// - `type`: Record type to query; `A` by default.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 400: the name or the type is invalid. 404: this agent's DNS is off.
+/// 400: the name or the type is invalid. 404: DNS is disabled on this agent.
 async fn explain(
     State(app): State<Shared>,
     Context(context): Context,
@@ -51,27 +51,29 @@ async fn explain(
             "this agent does not answer DNS (ports.dns), so there is nothing to explain",
         )
     })?;
-    // A service may have any number of instances, all of which are looked at.
+    // This examines every instance of the service, which can be expensive.
     let turn = app.turns.run(move || {
         let runtime = tokio::runtime::Handle::current();
         runtime.block_on(explainer.explain(&question))
     });
     let mut explanation = turn.await?;
     if app.api.known_servers().is_some() {
-        // The explanation must come also while no server answers.
+        // The timestamps are optional: explaining must also work while no server responds.
         let added = add_times(&app, context, &mut explanation);
         drop(tokio::time::timeout(TIMES_WAIT, added).await);
     }
     Ok(Json(explanation).into_response())
 }
 
-/// Asks a server since when the checks of an explanation fail: the views of a client agent lack that.
+/// Fetches from a server when each failing check started to fail. A client agent's views do not
+/// have that.
 async fn add_times(
     app: &App,
     context: RequestContext,
     explanation: &mut Explanation,
 ) -> Option<()> {
     let instances = &mut explanation.instances.as_mut()?.shown;
+    // Skip the call if no instance has a check to annotate.
     instances.iter().find(|instance| instance.check.is_some())?;
     let request = ServiceRequest {
         service_name: explanation.service.as_deref()?.into(),

@@ -1,4 +1,4 @@
-//! `/v1/health`: checks, and instances with the checks that decide about them.
+//! `/v1/health`: checks, and service instances with the checks that determine their health.
 
 use axum::response::Response;
 
@@ -9,7 +9,7 @@ use crate::error::ApiError;
 use crate::read::Get;
 use crate::routes::Routes;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read_below("/v1/health/service/", service)
@@ -21,7 +21,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// `GET /v1/health/service/:service?filter&near&node-meta&tag&cached`: Lists the instances of a
 /// service with their nodes and checks.
 ///
-/// - `passing`: Keeps only the instances whose checks all pass.
+/// - `passing`: Returns only instances whose checks are all passing.
 ///
 /// Answer: list of `CheckServiceNode`.
 async fn service(get: Get) -> Result<Response, ApiError> {
@@ -43,7 +43,7 @@ async fn checks(get: Get) -> Result<Response, ApiError> {
     get.answer::<ServiceChecks>(&get.service()?).await
 }
 
-/// `GET /v1/health/state/:state?filter&near&node-meta`: Lists the checks that have a status.
+/// `GET /v1/health/state/:state?filter&near&node-meta`: Lists the checks in a given state.
 ///
 /// The state is `passing`, `warning`, `critical` or `any`.
 ///

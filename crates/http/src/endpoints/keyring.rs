@@ -1,4 +1,5 @@
-//! `/v1/operator/keyring`: the keys that encrypt gossip, on all members of both pools.
+//! `/v1/operator/keyring`: manages the gossip encryption keys on all members of the LAN and WAN
+//! pools.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use crate::query::{Query, cut, parse_bool};
 use crate::routes::Routes;
 use crate::{App, Shared};
 
-/// Adds the path of this group.
+/// Adds this group's route.
 pub(crate) fn routes(routes: Routes) -> Routes {
     let methods = get(list).post(install).put(make_primary).delete(remove);
     routes.methods(
@@ -32,7 +33,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
     )
 }
 
-/// What the members of one pool answered.
+/// The keyring state reported by the members of one pool.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct PoolShape<'a> {
@@ -42,13 +43,13 @@ struct PoolShape<'a> {
     segment: &'static str,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     messages: &'a BTreeMap<String, String>,
-    /// Members that have each key.
+    /// Number of members that have each key.
     keys: &'a BTreeMap<String, usize>,
-    /// Members that encrypt with each key.
+    /// Number of members that use each key as their primary key.
     primary_keys: BTreeMap<&'a str, usize>,
     #[serde(rename = "NumNodes")]
     members: usize,
-    /// Why another datacenter has not answered in full.
+    /// Why a remote datacenter's response is incomplete.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<&'a str>,
 }
@@ -70,7 +71,7 @@ impl<'a> PoolShape<'a> {
     }
 }
 
-/// A key in the body of a request.
+/// A request body that contains a gossip key.
 pub(crate) struct KeyBody {
     text: String,
 }
@@ -83,10 +84,10 @@ impl ApiBody for KeyBody {
 }
 
 impl KeyBody {
-    /// The octets of the key.
+    /// Decodes the key into bytes.
     ///
     /// # Errors
-    /// 400: it is none.
+    /// 400: the key is invalid.
     fn validate(&self) -> Result<Vec<u8>, ApiError> {
         match self.text.parse::<Key>() {
             Ok(key) => Ok(key.octets().to_owned()),
@@ -95,10 +96,10 @@ impl KeyBody {
     }
 }
 
-/// Reads `?relay-factor=` and `?local-only=`.
+/// Parses `?relay-factor=` and `?local-only=`.
 ///
 /// # Errors
-/// 400: they are not a number up to 5 and a truth value.
+/// 400: the relay factor is not a number from 0 to 5, or `local-only` is not a boolean.
 fn asking(query: &Query) -> Result<KeyQueryOptions, ApiError> {
     let relay_factor = match query.get_filled("relay-factor") {
         None => 0,
@@ -107,10 +108,10 @@ fn asking(query: &Query) -> Result<KeyQueryOptions, ApiError> {
     KeyQueryOptions::new(relay_factor, local_only(query)?).map_err(out_of_range)
 }
 
-/// Reads the options of a change, which both pools must take.
+/// Parses the options for a key change, which must apply to both pools.
 ///
 /// # Errors
-/// 400: also where only the LAN pool is asked for.
+/// 400: an option is invalid, or `local-only` is set.
 fn asking_for_change(query: &Query) -> Result<KeyQueryOptions, ApiError> {
     let asking = asking(query)?;
     if local_only(query)? {
@@ -144,37 +145,38 @@ fn out_of_range(error: RelayFactorError) -> ApiError {
     ApiError::bad_request(format!("Bad request: Invalid relay-factor: {error}"))
 }
 
-/// `GET /v1/operator/keyring?relay-factor`: Lists the gossip keys of each pool, and how many
-/// members have them.
+/// `GET /v1/operator/keyring?relay-factor`: Lists the gossip keys of each pool, with the number of
+/// members that have each key.
 ///
-/// Other datacenters are asked only over TLS with verified certificates. One that does not answer in
-/// full has an `Error`.
+/// Remote datacenters are queried only over TLS with verified certificates. A datacenter whose
+/// response is incomplete has an `Error` field.
 ///
-/// - `local-only`: `true` asks only the LAN pool.
+/// - `local-only`: `true` queries only the LAN pool.
 ///
 /// Answer: list of object.
 ///
 /// # Errors
-/// 400: a parameter is invalid. 500: the agent is no server, or not all members answered.
+/// 400: a parameter is invalid. 500: the agent is not a server, or not all members responded.
 async fn list(
     State(app): State<Shared>,
     Token(token): Token,
     query: Query,
 ) -> Result<Response, ApiError> {
     let answers = app.ask(token, &KeyOperation::List, asking(&query)?).await?;
+    // Only local failures fail the request. Remote ones are reported in `Error`.
     let own = answers.partition_point(|it| it.datacenter == *app.api.datacenter());
     require_success(&answers[..own], false)?;
     let shown: Vec<_> = answers.iter().map(PoolShape::new).collect();
     Ok(Json(shown).into_response())
 }
 
-/// `POST /v1/operator/keyring?relay-factor`: Adds a gossip key on all members.
+/// `POST /v1/operator/keyring?relay-factor`: Installs a gossip key on all members.
 ///
 /// Body: `KeyBody`.
 ///
 /// # Errors
-/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
-/// may have.
+/// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
+/// some may have.
 async fn install(
     State(app): State<Shared>,
     Token(token): Token,
@@ -185,13 +187,14 @@ async fn install(
     app.change(token, &operation, &query).await
 }
 
-/// `PUT /v1/operator/keyring?relay-factor`: Makes all members encrypt with a key that they have.
+/// `PUT /v1/operator/keyring?relay-factor`: Makes an installed key the primary key, which all
+/// members encrypt with.
 ///
 /// Body: `KeyBody`.
 ///
 /// # Errors
-/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
-/// may have.
+/// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
+/// some may have.
 async fn make_primary(
     State(app): State<Shared>,
     Token(token): Token,
@@ -207,8 +210,8 @@ async fn make_primary(
 /// Body: `KeyBody`.
 ///
 /// # Errors
-/// 400: the key is invalid. 500: the agent is no server, or not all members made the change; some
-/// may have.
+/// 400: the key is invalid. 500: the agent is not a server, or not all members applied the change;
+/// some may have.
 async fn remove(
     State(app): State<Shared>,
     Token(token): Token,
@@ -236,7 +239,7 @@ impl App {
         Ok(StatusCode::OK)
     }
 
-    /// Asks the members of all pools.
+    /// Runs a keyring operation on the members of all pools.
     async fn ask(
         &self,
         token: Option<Arc<str>>,
@@ -259,7 +262,8 @@ impl App {
     }
 }
 
-/// Fails with a line for each mistake. If it `tells_successes`, a last line names the other pools.
+/// Fails with one line per error. With `list_successes`, a last line names the pools that
+/// succeeded.
 fn require_success(answers: &[PoolKeys], tells_successes: bool) -> Result<(), ApiError> {
     let lines = mistakes(answers);
     if lines.is_empty() {

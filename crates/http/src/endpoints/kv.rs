@@ -1,4 +1,4 @@
-//! `/v1/kv`: keys, their values and their locks.
+//! `/v1/kv`: the KV store and its locks.
 
 use axum::body::Body;
 use axum::extract::State;
@@ -25,28 +25,30 @@ use crate::read::Get;
 use crate::reply;
 use crate::routes::Routes;
 
-/// The header of a refused lock that tells how long its lock-delay still lasts.
+/// Response header with the remaining lock-delay of a rejected lock attempt.
 const LOCK_DELAY: &str = "x-herald-lock-delay";
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     let methods = get(read).put(write).delete(delete);
     routes.methods_below("/v1/kv/", methods, "OPTIONS,GET,PUT,DELETE")
 }
 
-/// `GET /v1/kv/:key`: Reads a key, or the keys with a prefix.
+/// `GET /v1/kv/:key`: Reads a key, or all keys with a prefix.
 ///
-/// The index of an existing key is its `ModifyIndex`. A long poll wakes only for the keys that it names.
+/// The index of an existing key is its `ModifyIndex`. A blocking query wakes only for the keys it
+/// requests.
 ///
-/// - `raw`: Answers with the value alone.
-/// - `recurse`: Lists all keys that begin with the text.
-/// - `keys`: Lists only their names.
-/// - `separator`: With `keys`, cuts each name after the first separator that follows the prefix.
+/// - `raw`: Returns only the value, without JSON encoding.
+/// - `recurse`: Treats the key as a prefix and returns all matching entries.
+/// - `keys`: Treats the key as a prefix and returns only the matching key names.
+/// - `separator`: With `keys`, truncates each name after the first separator that follows the
+///   prefix.
 ///
 /// Answer: list of `KeyRecord`.
 ///
 /// # Errors
-/// 404: there is no such key; the answer has an index all the same.
+/// 404: there is no such key; the response still has an index.
 async fn read(get: Get) -> Result<Response, ApiError> {
     let (query, prefix) = (&get.query, get.tail.as_str());
     let request = KeyRequest {
@@ -91,7 +93,7 @@ fn list(rows: impl Iterator<Item: Serialize>, may_be_empty: bool) -> serde_json:
 }
 
 fn raw(mut rows: RowIter<'_, kv::Get>) -> Response {
-    // Anybody may have written the value, so a browser must not run it.
+    // The value is untrusted, so a browser must not execute it.
     let headers = [
         (CONTENT_TYPE, "text/plain"),
         (CONTENT_SECURITY_POLICY, "sandbox"),
@@ -102,15 +104,16 @@ fn raw(mut rows: RowIter<'_, kv::Get>) -> Response {
     }
 }
 
-/// `PUT /v1/kv/:key?dc`: Writes the body as the value of a key.
+/// `PUT /v1/kv/:key?dc`: Stores the request body as the value of a key.
 ///
-/// The answer is `false` if a condition does not hold. `cas`, `acquire` and `release` exclude each other.
+/// Returns `false` if a condition is not met. `cas`, `acquire` and `release` are mutually
+/// exclusive.
 ///
 /// - `flags`: A number from 0 to 2^64 - 1 to store with the value; 0 by default.
-/// - `cas`: Writes only if the key has this `ModifyIndex`; 0 demands a missing key.
-/// - `acquire`: Writes only if this session gets or has the lock.
-/// - `release`: Writes only if this session has the lock, and releases it.
-/// - `X-Herald-Lock-Delay`: The rest of the lock-delay for which `acquire` was refused, such as `12.3s`.
+/// - `cas`: Writes only if the key has this `ModifyIndex`; with 0, only if the key does not exist.
+/// - `acquire`: Writes only if this session acquires or already holds the lock.
+/// - `release`: Writes only if this session holds the lock, and releases it.
+/// - `X-Herald-Lock-Delay`: The remaining lock-delay that made `acquire` fail, such as `12.3s`.
 ///
 /// Body: `octets`.
 /// Answer: `boolean`.
@@ -150,12 +153,13 @@ async fn write(
     Ok(Json(is_done).into_response())
 }
 
-/// `DELETE /v1/kv/:key?dc`: Deletes a key with its lock, or the keys with a prefix.
+/// `DELETE /v1/kv/:key?dc`: Deletes a key and its lock, or all keys with a prefix.
 ///
-/// A missing key is no error.
+/// Deleting a missing key is not an error.
 ///
-/// - `recurse`: Deletes all keys that begin with the text; `false` and `0` turn that off.
-/// - `cas`: Answers `false` and deletes nothing if the key exists with another `ModifyIndex`.
+/// - `recurse`: Treats the key as a prefix and deletes all matching keys, unless set to `false` or
+///   `0`.
+/// - `cas`: Returns `false` and deletes nothing if the key exists with a different `ModifyIndex`.
 ///
 /// Answer: `boolean`.
 ///
@@ -180,7 +184,7 @@ async fn delete(
         .map(Json)
 }
 
-/// Carries out a write; returns whether it happened.
+/// Applies a write and returns whether it took effect.
 async fn apply(
     app: &Shared,
     context: &RequestContext,
@@ -195,7 +199,7 @@ async fn apply(
     Ok(app.api.write(context, method).await? || !verb.has_condition())
 }
 
-/// Gives the verb of the one parameter among `choices` that the query has.
+/// Returns the verb whose parameter is in the query. More than one is an error.
 fn verb(query: &Query, choices: &[(&str, Verb)]) -> Result<Option<Verb>, ApiError> {
     let given = choices.iter().filter(|(name, _)| query.has(name));
     let choice = given.at_most_one().map_err(|given| {

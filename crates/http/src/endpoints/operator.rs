@@ -1,5 +1,5 @@
-//! `/v1/operator/raft` and `/v1/operator/catalog`: the servers of the cluster, and whether their
-//! catalogs are equal.
+//! `/v1/operator/raft` and `/v1/operator/catalog`: Raft membership, and a digest for comparing the
+//! servers' catalogs.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -19,10 +19,10 @@ use crate::query::{Query, cut};
 use crate::routes::Routes;
 use crate::{App, Shared};
 
-/// Most servers that a client agent names in its refusal.
+/// Maximum number of servers that a client agent suggests in its error.
 const NAMED_MAX: usize = 3;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/operator/raft/configuration", configuration)
@@ -41,13 +41,12 @@ struct DigestShape {
     digest: String,
 }
 
-/// `GET /v1/operator/raft/configuration?dc`: Lists the servers of the cluster, as one of them knows
-/// them.
+/// `GET /v1/operator/raft/configuration?dc`: Lists the Raft peers, as seen by one server.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 500: no server answers.
+/// 500: no server responds.
 async fn configuration(
     State(app): State<Shared>,
     Context(context): Context,
@@ -55,16 +54,16 @@ async fn configuration(
     Ok(Json(app.api.look_up::<Configuration>(&context).await?))
 }
 
-/// `DELETE /v1/operator/raft/peer`: Takes a server out of the cluster.
+/// `DELETE /v1/operator/raft/peer`: Removes a server from the Raft configuration.
 ///
-/// The leader takes the server in again if it is alive in the pool.
+/// The leader adds the server back if it is still alive in the gossip pool.
 ///
-/// - `id`: Id of the server.
+/// - `id`: ID of the server.
 /// - `address`: Address and port of the server, instead of `id`.
 ///
 /// # Errors
 /// 400: the request has neither `id` nor `address`, or both. 500: the cluster has no such server,
-/// or this one does not lead.
+/// or this server is not the leader.
 async fn remove_peer(
     State(app): State<Shared>,
     Context(context): Context,
@@ -78,19 +77,22 @@ async fn remove_peer(
     Ok(StatusCode::OK)
 }
 
-/// `GET /v1/operator/catalog/digest`: Gives a checksum of this server's catalog.
+/// `GET /v1/operator/catalog/digest`: Returns a checksum of this server's catalog.
 ///
-/// Servers that have applied the same log answer the same. The request reads the whole catalog.
+/// Servers that have applied the same log entries return the same checksum. The request reads the
+/// whole catalog.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 500: this is a client agent, or it is stopping. 503: too many large answers are being made.
+/// 500: this is a client agent, or the agent is stopping. 503: too many large responses are being
+/// encoded.
 async fn digest(
     State(app): State<Shared>,
     Context(context): Context,
 ) -> Result<Response, ApiError> {
     app.api.require_local(&context)?;
+    // Called only to reject the request on a client agent.
     app.cluster_servers()?;
     let state = app.api.replica(&context)?;
     let work = move || DigestShape {
@@ -100,7 +102,7 @@ async fn digest(
     Ok(Json(app.turns.run(work).await?).into_response())
 }
 
-/// Which server is meant.
+/// Selects a server by ID or address.
 #[derive(Debug, PartialEq, Eq)]
 enum Choice {
     Id(String),
@@ -108,7 +110,7 @@ enum Choice {
 }
 
 impl Choice {
-    /// Reads `?id=` or `?address=`.
+    /// Parses `?id=` or `?address=`.
     ///
     /// # Errors
     /// 400: neither or both are given.
@@ -126,6 +128,8 @@ impl Choice {
         }
     }
 
+    /// Returns the ID of the selected server.
+    ///
     /// # Errors
     /// 500, as in Consul: there is no such server.
     fn find(&self, servers: &[ClusterServer]) -> Result<NodeId, ApiError> {
@@ -149,7 +153,7 @@ impl Choice {
 }
 
 impl App {
-    /// The servers of the cluster.
+    /// Returns the servers of the cluster.
     ///
     /// # Errors
     /// 500: this is a client agent.
@@ -159,7 +163,7 @@ impl App {
     }
 }
 
-/// Refuses a request on a client agent, and names servers that can answer it.
+/// Builds a client agent's error message, which suggests servers that can handle the request.
 fn ask_a_server(members: &[Member]) -> String {
     let servers = members.iter().filter_map(tags::Server::of);
     let alive = servers.filter(|server| server.status == MemberStatus::Alive);

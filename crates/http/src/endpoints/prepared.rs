@@ -24,7 +24,7 @@ use crate::read::Get;
 use crate::reply;
 use crate::routes::Routes;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     let one = routing::get(show).put(update).delete(delete);
     routes
@@ -43,14 +43,14 @@ impl ApiBody for PreparedQuery<'_> {
     const READER: fn(&mut Fields<'_>) -> Self = Self::from_fields;
 }
 
-/// `GET /v1/query`: Lists the prepared queries.
+/// `GET /v1/query`: Lists all prepared queries.
 ///
 /// Answer: list of `PreparedQuery`.
 async fn list(get: Get) -> Result<Response, ApiError> {
     get.answer::<query::List>(&get.datacenter()?).await
 }
 
-/// `POST /v1/query?dc`: Creates a prepared query, and answers with its `ID`.
+/// `POST /v1/query?dc`: Creates a prepared query and returns its `ID`.
 ///
 /// Body: `PreparedQueryBody`.
 /// Answer: object.
@@ -67,12 +67,12 @@ async fn create(
     Ok(Json(json!({"ID": id})))
 }
 
-/// `GET /v1/query/:id`: Shows a prepared query.
+/// `GET /v1/query/:id`: Returns a prepared query.
 ///
 /// Answer: list of `PreparedQuery`.
 ///
 /// # Errors
-/// 404: no query has the id.
+/// 404: no query has this ID.
 async fn show(get: Get) -> Result<Response, ApiError> {
     let id = get.tail("query ID")?.into();
     get.answer::<query::Get>(&QueryIdRequest {
@@ -87,7 +87,8 @@ async fn show(get: Get) -> Result<Response, ApiError> {
 /// Body: `PreparedQueryBody`.
 ///
 /// # Errors
-/// 400: no query has the id, the definition is invalid, its name is taken, or its session is unknown.
+/// 400: no query has this ID, the definition is invalid, its name is taken, or its session is
+/// unknown.
 async fn update(
     State(app): State<Shared>,
     Context(context): Context,
@@ -102,7 +103,7 @@ async fn update(
 /// `DELETE /v1/query/:id?dc`: Deletes a prepared query.
 ///
 /// # Errors
-/// 400: no query has the id.
+/// 400: no query has this ID.
 async fn delete(
     State(app): State<Shared>,
     Context(context): Context,
@@ -112,20 +113,20 @@ async fn delete(
     Ok(StatusCode::OK)
 }
 
-/// `GET /v1/query/:name/execute?cached`: Runs the prepared query with this name or id.
+/// `GET /v1/query/:name/execute?cached`: Executes the prepared query with this name or ID.
 ///
-/// The answer has `Service`, `DNS`, and in `Nodes` the instances as `/v1/health/service` shows them.
-/// It never waits for a change.
+/// The response has `Service`, `DNS` and `Nodes`, which lists instances in the format of
+/// `/v1/health/service`. Blocking queries are not supported.
 ///
-/// - `near`: Sorts by round-trip time from this node. `_agent` is the agent's own, and `_ip` the one
-///   with the address of the client or of its `X-Forwarded-For`.
-/// - `limit`: Most instances.
-/// - `connect`: Asks for the proxies of a service mesh. herald has none.
+/// - `near`: Sorts by round-trip time from this node. `_agent` means the agent's own node, and
+///   `_ip` the node with the client's address or the address in `X-Forwarded-For`.
+/// - `limit`: Maximum number of instances.
+/// - `connect`: Requests service mesh proxies. herald has no service mesh.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 400: a parameter is invalid, or the id is that of a template. 404: no query has the name or id.
+/// 400: a parameter is invalid, or the ID belongs to a template. 404: no query has this name or ID.
 async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
     let get = get.cacheable()?;
     let (app, context) = (&get.app, &get.context);
@@ -158,6 +159,7 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
     let answer = app
         .api
         .execute(context, &request, &app.turns, move |mut result, meta| {
+            // Only results from a remote datacenter get WAN addresses.
             if own.is_some_and(|own| result.datacenter != own.as_str()) {
                 result.nodes.translate();
             }
@@ -168,20 +170,20 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
 }
 
 record! {
-    /// The definition that a name stands for.
+    /// The prepared query that a name resolves to.
     Explanation<'a> {
         "Query" query: Option<PreparedQuery<'a>>,
     }
 }
 
-/// `GET /v1/query/:name/explain`: Shows the prepared query that a name or id would run.
+/// `GET /v1/query/:name/explain`: Returns the prepared query that a name or ID resolves to.
 ///
-/// The answer has the definition in `Query`; a template is filled in.
+/// The definition is in `Query`. A template is returned fully rendered.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 400: the id is that of a template. 404: no query has the name or id.
+/// 400: the ID belongs to a template. 404: no query has this name or ID.
 async fn explain(get: Get) -> Result<Response, ApiError> {
     let name = get.tail("query name")?.into();
     let request = ExecuteRequest {
@@ -196,7 +198,7 @@ async fn explain(get: Get) -> Result<Response, ApiError> {
     response.await
 }
 
-/// Writes the fields of `body`, and behind them what the headers of a read say.
+/// Encodes the fields of `body`, followed by the query metadata that a read's headers also carry.
 fn with_meta(
     body: impl Serialize,
     meta: ReadMeta,

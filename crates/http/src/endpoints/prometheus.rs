@@ -1,6 +1,6 @@
 //! `/v1/prometheus/sd`: lists instances as targets for the `http_sd_configs` of Prometheus.
 //!
-//! The labels are those that Prometheus makes itself with `consul_sd_configs`, so relabel rules carry
+//! The labels are the ones Prometheus generates with `consul_sd_configs`, so relabel rules carry
 //! over. `docs/consumers.md` lists them.
 
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ record! {
     }
 }
 
-/// Adds the paths of this group.
+/// Adds this group's route.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes.read("/v1/prometheus/sd", targets)
 }
@@ -33,11 +33,11 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// `GET /v1/prometheus/sd?filter&node-meta&tag`: Lists instances as targets for the `http_sd_configs`
 /// of Prometheus.
 ///
-/// Each instance has a group of its own, with the labels of `consul_sd_configs`. The filter selects
-/// instances, as that of `/v1/health/service` does.
+/// Each instance gets its own target group, with the labels of `consul_sd_configs`. The filter
+/// selects instances, as in `/v1/health/service`.
 ///
-/// - `service`: Keeps the instances of this service; may be repeated. All services by default.
-/// - `passing`: Keeps only the instances whose checks all pass.
+/// - `service`: Returns only instances of this service; may be repeated. All services by default.
+/// - `passing`: Returns only instances whose checks are all passing.
 ///
 /// Answer: list of `TargetGroup`.
 async fn targets(get: Get) -> Result<Response, ApiError> {
@@ -73,7 +73,7 @@ impl<'a> TargetGroup<'a> {
         } else {
             format!("{host}:{}", service.port)
         };
-        // With commas at both ends, the pattern `.*,tag,.*` finds a tag at any place.
+        // With commas at both ends, the pattern `.*,tag,.*` matches a tag in any position.
         let tags = format!(",{},", service.tags.unwrap_or_default().join(","));
         let fixed = [
             ("address", node.address),
@@ -86,7 +86,8 @@ impl<'a> TargetGroup<'a> {
             ("service_port", service.port.to_string().into()),
             ("tags", tags.into()),
         ];
-        // Keys such as `a-b` and `a_b` give one name, which JSON must have only once.
+        // Keys such as `a-b` and `a_b` map to the same label, which may appear only once in the
+        // JSON.
         let mut labels = BTreeMap::from(fixed.map(|(name, value)| (label(name, ""), value)));
         for (prefix, pairs) in [
             ("metadata_", node.meta),
@@ -103,7 +104,8 @@ impl<'a> TargetGroup<'a> {
     }
 }
 
-/// Names the health as Prometheus does. It knows no drain, so that one is `critical`.
+/// Returns the health label as Prometheus computes it. Prometheus has no notion of drains, so a
+/// drain is `critical`.
 fn health(row: &CheckServiceNode<'_>) -> &'static str {
     let mut checks = row.checks.iter().flatten();
     if checks.any(|it| it.id == NODE_MAINTENANCE || it.id.starts_with(SERVICE_MAINTENANCE)) {
@@ -113,7 +115,8 @@ fn health(row: &CheckServiceNode<'_>) -> &'static str {
     }
 }
 
-/// Makes the name of a label. Prometheus refuses a whole answer for one name with other characters.
+/// Builds a sanitised label name. Prometheus rejects the whole response if one name has invalid
+/// characters.
 fn label(prefix: &str, key: &str) -> Text<'static> {
     let key = key.replace(|character: char| !character.is_ascii_alphanumeric(), "_");
     format!("__meta_consul_{prefix}{key}").into()

@@ -1,4 +1,4 @@
-//! `/v1/session`: the holders of locks.
+//! `/v1/session`: sessions, which hold locks.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -26,12 +26,12 @@ use crate::read::Get;
 use crate::reply;
 use crate::routes::Routes;
 
-/// The lock-delay of a session that names none.
+/// The default lock-delay of a session.
 const LOCK_DELAY: Duration = Duration::from_secs(15);
-/// A lock-delay that is a number below this counts seconds, else nanoseconds.
+/// A numeric lock-delay below this value is in seconds; otherwise it is in nanoseconds.
 const SECONDS_MAX: u64 = 1_000;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write("/v1/session/create", create)
@@ -42,7 +42,8 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read("/v1/session/list", list)
 }
 
-/// The body of a new session, with the defaults of the HTTP API. Its node may still be missing.
+/// The body of a session creation, with the HTTP API's defaults applied. The node may still be
+/// unset.
 pub(crate) struct SessionBody {
     node: Option<Text<'static>>,
     session: SessionRecord<'static>,
@@ -52,7 +53,7 @@ impl ApiBody for SessionBody {
     const DIALECT: Dialect = Dialect::LenientBody;
     const READER: fn(&mut Fields<'_>) -> Self = |fields| {
         let checks: Option<Vec<_>> = fields.get("Checks");
-        // An empty list of the older name asks for a session without any check.
+        // An empty list in the legacy `Checks` field requests a session without any checks.
         let usual = checks.as_ref().is_none_or(|it| !it.is_empty());
         let usual = usual.then(|| vec![SERF_HEALTH.into()]);
         let service_check = |field: &mut Field<'_>| {
@@ -89,7 +90,8 @@ fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
     }
 }
 
-/// Reads the body of a new session. It may be empty, and `null` for a list of checks is the empty list.
+/// Parses a session creation body. The body may be empty, and `null` for a list of checks means an
+/// empty list.
 fn read_session(octets: &[u8]) -> Result<SessionBody, ApiError> {
     let is_empty = octets.trim_ascii().is_empty();
     let mut body = document::json::parse_body(if is_empty { b"{}" } else { octets })?;
@@ -103,19 +105,20 @@ fn read_session(octets: &[u8]) -> Result<SessionBody, ApiError> {
     Ok(read_body(body)?.0)
 }
 
-/// `PUT /v1/session/create?dc`: Creates a session, and answers with its `ID`.
+/// `PUT /v1/session/create?dc`: Creates a session and returns its `ID`.
 ///
-/// The session ends with its node, when one of its checks turns critical or goes, or twice its `TTL` after
-/// its last renewal. By default it has this agent's node, the check `serfHealth`, no `TTL`, a `LockDelay` of
-/// 15 s and the `Behavior` `release`. `"Checks": []` leaves out the check. In another datacenter, its node is
-/// a healthy server there.
+/// The session is invalidated when its node is removed, when one of its checks turns critical or is
+/// removed, or twice its `TTL` after its last renewal. The defaults are this agent's node, the
+/// `serfHealth` check, no `TTL`, a `LockDelay` of 15 s and the `Behavior` `release`. `"Checks": []`
+/// omits the check. In a remote datacenter, the default node is a healthy server of that
+/// datacenter.
 ///
 /// Body: `SessionBody`.
 /// Answer: `object`.
 ///
 /// # Errors
-/// 400: a field is wrong, the node or a check is missing, or a check is critical. 429: there are too many
-/// sessions. 500: the `TTL` is out of range, or there is no leader.
+/// 400: a field is invalid, the node or a check does not exist, or a check is critical. 429: there
+/// are too many sessions. 500: the `TTL` is out of range, or there is no leader.
 async fn create(
     State(app): State<Shared>,
     Context(context): Context,
@@ -132,13 +135,14 @@ async fn create(
     Ok(Json(json!({"ID": app.api.write(&context, method).await?})))
 }
 
-/// Names a healthy server of another datacenter, which does not know this agent's node.
+/// Returns the name of a healthy server in a remote datacenter, where this agent's node is unknown.
 async fn healthy_server(app: &Shared, context: &RequestContext) -> Result<String, ApiError> {
     let request = ServiceRequest {
         service_name: SERVERS_SERVICE.into(),
         health_filter: HealthFilter::Passing as i64,
         ..ServiceRequest::default()
     };
+    // Clear the index so that this read does not block.
     let context = RequestContext {
         index: None,
         ..context.clone()
@@ -151,14 +155,15 @@ async fn healthy_server(app: &Shared, context: &RequestContext) -> Result<String
         .ok_or_else(|| ApiError::internal("the datacenter has no healthy server").retry())
 }
 
-/// `PUT /v1/session/destroy/:id?dc`: Ends a session, and frees its locks after their lock-delay.
+/// `PUT /v1/session/destroy/:id?dc`: Destroys a session. Its locks can be acquired again after the
+/// lock-delay.
 ///
-/// A missing session is no error.
+/// Destroying a missing session is not an error.
 ///
 /// Answer: `boolean`.
 ///
 /// # Errors
-/// 400: the id is missing. 500: there is no leader.
+/// 400: the ID is missing. 500: there is no leader.
 async fn destroy(
     State(app): State<Shared>,
     Context(context): Context,
@@ -174,12 +179,12 @@ async fn destroy(
     Ok(Json(true))
 }
 
-/// `PUT /v1/session/renew/:id?dc`: Starts the time to live of a session again.
+/// `PUT /v1/session/renew/:id?dc`: Renews a session, restarting its TTL.
 ///
 /// Answer: list of `SessionRecord`.
 ///
 /// # Errors
-/// 400: the id is missing. 404: the session has ended. 500: there is no leader.
+/// 400: the ID is missing. 404: the session no longer exists. 500: there is no leader.
 async fn renew(
     State(app): State<Shared>,
     Context(context): Context,
@@ -202,7 +207,7 @@ fn required(id: &str) -> Result<&str, ApiError> {
     id.ok_or_else(|| ApiError::bad_request("Missing session"))
 }
 
-/// `GET /v1/session/info/:id`: Shows a session; the list is empty if it has ended.
+/// `GET /v1/session/info/:id`: Returns a session, or an empty list if it no longer exists.
 ///
 /// Answer: list of `SessionRecord`.
 async fn info(get: Get) -> Result<Response, ApiError> {
@@ -227,8 +232,8 @@ fn answer<'a, M: Read>(
 
 /// `GET /v1/session/list`: Lists all sessions.
 ///
-/// A session with a `TTL` has the field `ExpiresIn`, the time until it ends without a renewal. Only the
-/// leader knows that, so a `stale` read lacks it.
+/// A session with a `TTL` has an `ExpiresIn` field: the time until it expires unless renewed. Only
+/// the leader knows this, so a `stale` read omits it.
 ///
 /// Answer: list of `SessionRecord`.
 async fn list(get: Get) -> Result<Response, ApiError> {

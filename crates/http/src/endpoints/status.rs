@@ -1,4 +1,4 @@
-//! `/v1/status`: the leader and its peers. A server answers even without a leader.
+//! `/v1/status`: the Raft leader and peers. A server responds even without a leader.
 
 use axum::extract::State;
 
@@ -11,10 +11,11 @@ use crate::extract::Context;
 use crate::json::Json;
 use crate::routes::Routes;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
-        // `GET /v1/status/leader?dc`: Gives the address of the leader, or an empty string.
+        // `GET /v1/status/leader?dc`: Returns the leader's address, or an empty string if there is
+        // none.
         // Answer: string.
         .read("/v1/status/leader", at_server::<Leader>)
         // `GET /v1/status/peers?dc`: Lists the addresses of the servers.
@@ -22,7 +23,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .read("/v1/status/peers", at_server::<Peers>)
 }
 
-/// Serves a lookup at a server of the datacenter that the request names.
+/// Serves a lookup on a server of the requested datacenter.
 async fn at_server<M: Lookup>(
     State(app): State<Shared>,
     Context(context): Context,

@@ -1,4 +1,4 @@
-//! `/v1/txn`: transactions over keys and the catalog.
+//! `/v1/txn`: transactions over the KV store and the catalog.
 
 use std::time::Duration;
 
@@ -25,12 +25,12 @@ use crate::routes::Routes;
 use crate::server::response_budget::OverBudget;
 use crate::{json, reply};
 
-/// Adds the paths of this group.
+/// Adds this group's route.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes.write("/v1/txn", transact)
 }
 
-/// The list that is the body, under the name `Ops`: readers take objects.
+/// The body's list of operations, wrapped in an `Ops` field because body readers expect an object.
 pub(crate) struct TxnBody(Vec<TxnOperation<'static>>);
 
 impl ApiBody for TxnBody {
@@ -53,15 +53,15 @@ fn read_operations(octets: &[u8]) -> Result<TxnBody, Problem> {
     read_body(body).map(|(body, _)| body)
 }
 
-/// `PUT /v1/txn?dc&stale&consistent`: Carries out up to 128 operations in order, all or none.
+/// `PUT /v1/txn?dc&stale&consistent`: Applies up to 128 operations atomically, in order.
 ///
-/// A transaction that only reads makes no entry in the log, and may be `stale` or `consistent`.
+/// A read-only transaction writes no Raft log entry, and may be `stale` or `consistent`.
 ///
 /// Body: list of `TxnOperationBody`.
 /// Answer: `TxnReply`.
 ///
 /// # Errors
-/// 400: the body cannot be read. 409: operations failed; `Errors` names each, and nothing changed.
+/// 400: the body is malformed. 409: operations failed; `Errors` lists them, and nothing changed.
 /// 413: the body or a value is too large, or there are too many operations. 429: the store is full.
 /// 500: there is no leader.
 async fn transact(
@@ -72,7 +72,8 @@ async fn transact(
     let TxnBody(operations) = read_operations(&body).map_err(|problem| {
         ApiError::bad_request(format!("Failed to parse body: {}", problem.in_body()))
     })?;
-    // The server does so too, but a client agent could not tell its refusal from other errors.
+    // The server validates this too, but a client agent could not tell that rejection from other
+    // errors.
     for operation in operations.iter().filter_map(|it| it.key.as_ref()) {
         validate_size(
             &operation.entry.key,
@@ -93,7 +94,7 @@ async fn transact(
         app.api.write(&context, ReadOnly::new(request)?).await?
     };
     let rows = reply.0.len().div_ceil(ROW_OCTETS);
-    // A client must not take a missing turn for a reason to repeat the transaction.
+    // If encoding is rejected, the error must not prompt the client to repeat the transaction.
     let responded = app
         .turns
         .run_for(rows, move || respond(&reply, writes))
@@ -101,13 +102,13 @@ async fn transact(
     responded.map_err(|error| without_results(writes, &error.to_string()))?
 }
 
-/// The answer to a transaction of reads, which says how fresh it is.
+/// The response to a read-only transaction, with freshness metadata.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct ReadReply<'a> {
     #[serde(flatten)]
     reply: &'a TxnReply<'a>,
-    /// Always 1, as in Consul: a transaction is no long poll.
+    /// Always 1, as in Consul: a transaction cannot be a blocking query.
     index: u64,
     last_contact: i64,
     known_leader: bool,

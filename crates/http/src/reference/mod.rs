@@ -1,7 +1,7 @@
 //! Generates `docs/openapi.json` and the tables of `docs/http.md`.
 //!
-//! The router lists the operations, and the comment on each handler describes it (`operation`). The
-//! schemas come from the records and from the readers of bodies (`schemas`).
+//! The router lists the operations, and each handler's comment describes one (`operation`). Schemas
+//! are derived from the record types and the body readers (`schemas`).
 
 mod operation;
 mod schemas;
@@ -40,14 +40,14 @@ wan: `1` selects the WAN pool instead of the LAN pool.";
 /// The parameters of every read of the replicated state.
 const READ_PARAMETERS: [&str; 6] = ["dc", "index", "wait", "stale", "max_stale", "consistent"];
 
-/// The headers of every such read.
+/// The response headers of those reads.
 const READ_HEADERS: &str = "\
 X-Consul-Index: Index of the state that the answer shows; the next long poll passes it as `index`.
 X-Consul-KnownLeader: Whether the server that answered knows a leader.
 X-Consul-LastContact: Milliseconds since that server heard from the leader.
 X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Reads of coordinates, keys and sessions lack it.";
 
-/// The errors of every such read.
+/// The errors of those reads.
 const READ_ERRORS: &str = "\
 400: a parameter is invalid, or the datacenter cannot be reached.
 500: there is no leader, no server answers, or the agent stops.
@@ -59,7 +59,7 @@ fn every_route_is_described_and_nothing_else() {
         .iter()
         .flat_map(|(add, _)| add(Routes::default()).listed);
     let mut served = BTreeSet::new();
-    // A path with a variable part is routed twice: also without that part.
+    // A path with a variable is routed twice, with and without it.
     for (path, allowed) in routes.filter(|(path, _)| !path.ends_with('/')) {
         let methods = allowed.split(',').filter(|method| *method != "OPTIONS");
         let path = path.replace("{*", "{");
@@ -250,7 +250,7 @@ fn items(operation: &Operation) -> impl Iterator<Item = (&str, &str)> {
     operation.items.iter().flat_map(|item| pairs(item))
 }
 
-/// Splits each line into a name and its meaning.
+/// Splits each line into a name and its description.
 fn pairs(text: &str) -> impl Iterator<Item = (&str, &str)> {
     text.lines().map(|line| line.split_once(": ").unwrap())
 }

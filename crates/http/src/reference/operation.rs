@@ -1,4 +1,4 @@
-//! Reads the description of an operation from the comment on its handler.
+//! Parses the description of an operation from its handler's comment.
 //!
 //! ```text
 //! `GET /v1/things/:name?filter&wan`: Lists the things of a name.
@@ -15,37 +15,37 @@
 //! 400: the colour is unknown. 404: there is no such thing.
 //! ```
 //!
-//! Only the first sentence is required. The parameters behind its `?` are those that operations share.
+//! Only the first sentence is required. Parameters after its `?` refer to the shared parameters.
 
 use itertools::Itertools as _;
 
 use herald_base::document::page::sources;
 
-/// One method at one path.
+/// An HTTP method and path, with its documentation.
 #[derive(Default)]
 pub(super) struct Operation {
     pub(super) method: String,
-    /// The path up to its variable part.
+    /// The path before its variable.
     pub(super) prefix: String,
     pub(super) variable: Option<String>,
-    /// The path behind that part.
+    /// The path after its variable.
     pub(super) suffix: String,
     /// Names of shared query parameters.
     pub(super) shared: Vec<String>,
     pub(super) summary: String,
     pub(super) details: Vec<String>,
-    /// Own query parameters and headers, each as in the comment.
+    /// Query parameters and headers specific to this operation, as written in the comment.
     pub(super) items: Vec<String>,
     pub(super) body: Option<String>,
     pub(super) answer: Option<String>,
-    /// Statuses with their reasons.
+    /// Error status codes with their descriptions.
     pub(super) errors: Vec<(String, String)>,
     /// Whether the handler takes a `Get`, and so reads the replicated state.
     pub(super) reads_state: bool,
 }
 
 impl Operation {
-    /// Finds the operations of the API in the sources, in the order of their paths.
+    /// Returns all operations documented in the sources, sorted by path.
     pub(super) fn all() -> Vec<Self> {
         let code = ["", "endpoints", "endpoints/agent"]
             .map(|folder| sources(&format!("crates/http/src/{folder}")).concat())
@@ -64,7 +64,7 @@ impl Operation {
         all
     }
 
-    /// Gives the path with its variable in braces.
+    /// Returns the path with its variable in braces.
     pub(super) fn path(&self) -> String {
         let variable = self.variable.as_ref().map(|name| format!("{{{name}}}"));
         self.prefix.clone() + &variable.unwrap_or_default() + &self.suffix

@@ -1,4 +1,4 @@
-//! Gives the schemas that `Body:` and `Answer:` name in the comments of handlers.
+//! The schemas that `Body:` and `Answer:` lines in handler comments refer to.
 
 use serde_json::{Value as Json, json};
 
@@ -19,7 +19,7 @@ use crate::endpoints::session::SessionBody;
 use crate::endpoints::txn::TxnBody;
 use crate::extract::ApiBody;
 
-/// Describes the request bodies, the rows of answers, and the records within those.
+/// Returns the schemas of request bodies, response rows and their nested records.
 pub(super) fn named() -> Named {
     let mut named = Named::from([
         ("CheckBody", body::<CheckBody>()),
@@ -55,7 +55,7 @@ pub(super) fn named() -> Named {
     named
 }
 
-/// Describes a body by its media type, from words such as `list of Node`.
+/// Builds an `OpenAPI` content map from a description such as `list of Node`.
 pub(super) fn content(kind: &str, named: &Named) -> Json {
     match kind {
         "text" => json!({"text/plain": {"schema": {"type": "string"}}}),

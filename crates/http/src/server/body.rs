@@ -1,4 +1,4 @@
-//! Reads request bodies within bounds: size, time, and memory over all requests together.
+//! Reads request bodies within limits on size, time and total memory across requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,26 +12,26 @@ use tokio::sync::Semaphore;
 use super::counts::{Counts, Limit};
 use crate::error::ApiError;
 
-/// Most octets of a body that are read although no handler wants them.
+/// Maximum number of unread body bytes to discard after a handler returns.
 const REST_OCTETS_MAX: usize = 64 * 1024;
-/// Longest time for that.
+/// Maximum time to spend discarding them.
 const REST_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Bounds of request bodies.
+/// Size and time limits for one request body.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// Longest body, in octets.
+    /// Maximum body size, in bytes.
     pub(crate) octets_max: usize,
-    /// Time for the whole body to arrive.
+    /// Time allowed for the whole body to arrive.
     pub(crate) deadline: Duration,
 }
 
-/// Octets that the bodies of all requests may hold while they are read and decoded.
+/// Memory budget shared by all request bodies while they are read and decoded.
 #[derive(Debug)]
 pub(crate) struct Budget(Arc<Semaphore>);
 
 impl Budget {
-    /// Room for `octets_max` octets.
+    /// Creates a budget of `max_bytes` bytes.
     pub(crate) fn new(octets_max: usize) -> Self {
         Self(Arc::new(Semaphore::new(
             octets_max.min(Semaphore::MAX_PERMITS),
@@ -39,10 +39,10 @@ impl Budget {
     }
 }
 
-/// Refuses a body by the length it announces, before anything of it is read.
+/// Rejects a body by its `Content-Length`, before any of it is read.
 ///
 /// # Errors
-/// 413: more than `octets_max` octets.
+/// 413: the declared length exceeds the limit.
 pub(crate) fn validate_length(
     headers: &HeaderMap,
     Bounds { octets_max, .. }: Bounds,
@@ -61,11 +61,11 @@ pub(crate) fn validate_length(
     }
 }
 
-/// Reads a whole body. Memory grows with what has arrived, never with what was announced.
+/// Reads a whole body. Memory grows with the bytes received, never with the declared length.
 ///
 /// # Errors
-/// 413: longer than allowed. 408: too slow. 503: too many bodies are being read. 400: broken
-/// chunks, or the client went away.
+/// 413: the body is too large. 408: it arrives too slowly. 503: the memory budget is exhausted.
+/// 400: the chunked encoding is malformed, or the client disconnected.
 pub(crate) async fn read(
     body: Body,
     bounds: Bounds,
@@ -80,8 +80,8 @@ pub(crate) async fn read(
     })
 }
 
-/// Reads and drops what the handler of a request has left of its body: the next request on the
-/// connection begins behind it. Whether that is reached within the bounds.
+/// Discards what a handler left unread of the body, so that the next request on the connection can
+/// be read. Returns whether the end was reached within the limits.
 pub(crate) async fn skip<B>(mut rest: B) -> bool
 where
     B: HttpBody<Data = Bytes> + Unpin,
@@ -119,6 +119,7 @@ async fn collect(
         let frame = frame.map_err(|error| {
             ApiError::bad_request(format!("request body is broken: {error}")).close()
         })?;
+        // Skip trailers.
         let Ok(data) = frame.into_data() else {
             continue;
         };
@@ -153,7 +154,7 @@ fn hold(
     Some(())
 }
 
-/// Refuses a body in the words of Consul: Terraform splits its state at `too large`.
+/// Builds the 413 error in Consul's wording. Terraform splits its state when it sees `too large`.
 fn too_large(found: &str, octets_max: usize) -> ApiError {
     let text = format!("Request body({found} bytes) too large, max size: {octets_max} bytes.");
     ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, text).close()

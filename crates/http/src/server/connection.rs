@@ -1,5 +1,4 @@
-//! A TCP connection with deadlines: for the next request, for its header, and for a client that
-//! takes nothing of its answer. (The body's deadline is in [`super::body`].)
+//! A TCP connection with idle, header and write timeouts. The body timeout is in [`super::body`].
 
 use std::io;
 use std::pin::Pin;
@@ -16,21 +15,21 @@ use herald_base::clock;
 
 use super::counts::{Counts, Limit};
 
-/// Most octets that are read and thrown away before a connection is closed.
+/// Maximum number of bytes to read and discard before closing a connection.
 const LINGER_OCTETS_MAX: u64 = 16 * 1024 * 1024;
-/// Longest time for that.
+/// Maximum time to spend discarding them.
 const LINGER: Duration = Duration::from_millis(500);
 
-/// How long a request is served on for a client that sends nothing more: it may have closed its
-/// half only (`shutdown`), and must learn what became of its write; or it may be gone.
+/// How long to keep serving a request after EOF from the client. The client may only have
+/// half-closed (`shutdown`) and still need the result of its write, or it may be gone.
 const HALF_CLOSED: Duration = Duration::from_secs(5);
 
-/// What a client gets whose header did not come in time (RFC 9110 §15.5.9).
+/// The response to a client whose header timed out (RFC 9110 §15.5.9).
 const HEADER_LATE: &[u8] =
     b"HTTP/1.1 408 Request Timeout\r\nContent-Type: text/plain; charset=utf-8\r\n\
     Connection: close\r\nContent-Length: 41\r\n\r\nrequest header did not arrive in its time";
 
-/// What a connection is doing.
+/// The phase of a connection: idle, reading a header, receiving a body or serving a request.
 #[derive(Debug)]
 pub(crate) struct Phase(AtomicU8);
 
@@ -40,19 +39,19 @@ const RECEIVING: u8 = 2;
 const SERVING: u8 = 3;
 
 impl Phase {
-    /// A new connection owes a header at once.
+    /// Starts in the header phase, so a new connection is subject to the header timeout.
     pub(crate) fn new() -> Self {
         Self(AtomicU8::new(HEADER))
     }
 
-    /// A request is being served until the guard, which goes into its answer, is dropped. Its body
-    /// may still be on its way: see [`ReceivedBody`].
+    /// Marks a request as in flight until the guard, which is moved into its response, is dropped.
+    /// The body may still be arriving; see [`ReceivedBody`].
     pub(crate) fn serve(self: &Arc<Self>) -> RequestGuard {
         self.set(RECEIVING);
         RequestGuard(Arc::clone(self))
     }
 
-    /// The whole request is there.
+    /// Records that the whole request has arrived.
     fn received(&self) {
         if self.get() == RECEIVING {
             self.set(SERVING);
@@ -60,7 +59,7 @@ impl Phase {
     }
 
     fn get(&self) -> u8 {
-        // Only the task of this connection reads and writes it.
+        // Only this connection's task accesses the phase.
         self.0.load(Ordering::Relaxed)
     }
 
@@ -69,7 +68,7 @@ impl Phase {
     }
 }
 
-/// Held while a request is served.
+/// Held while a request is in flight. Returns the connection to idle when dropped.
 #[derive(Debug)]
 pub(crate) struct RequestGuard(Arc<Phase>);
 
@@ -79,17 +78,17 @@ impl Drop for RequestGuard {
     }
 }
 
-/// A request's body that notes when it is there whole: a client that ends before has broken off,
-/// one that ends after may only have nothing more to say.
+/// A request body that records when it has fully arrived. EOF before that point means the client
+/// aborted; EOF after it may be just a half-close.
 #[derive(Debug)]
 pub(crate) struct ReceivedBody<B> {
-    /// The lock is never contended: the handler reads first, and the connection after it.
+    /// Never contended: the handler reads first, and the connection afterwards.
     body: Arc<Mutex<B>>,
     phase: Arc<Phase>,
 }
 
 impl<B: HttpBody> ReceivedBody<B> {
-    /// Watches `body`.
+    /// Wraps `body` and reports its completion to `phase`.
     pub(crate) fn new(body: B, phase: Arc<Phase>) -> Self {
         if body.is_end_stream() {
             phase.received();
@@ -102,7 +101,7 @@ impl<B: HttpBody> ReceivedBody<B> {
 }
 
 impl<B> ReceivedBody<B> {
-    /// Gives a second handle of the body, to read what a handler leaves of it.
+    /// Returns a second handle to the body, for discarding what a handler leaves unread.
     pub(crate) fn rest(&self) -> Self {
         Self {
             body: Arc::clone(&self.body),
@@ -138,7 +137,7 @@ impl<B: HttpBody + Unpin> HttpBody for ReceivedBody<B> {
     }
 }
 
-/// An answer's body that ends the serving of its request when it is sent.
+/// A response body that keeps its request in flight until it has been sent.
 #[derive(Debug)]
 pub(crate) struct ServedBody {
     body: Body,
@@ -146,7 +145,7 @@ pub(crate) struct ServedBody {
 }
 
 impl ServedBody {
-    /// Ties both together.
+    /// Wraps `body` so that the guard is dropped with it.
     pub(crate) fn new(body: Body, serving: RequestGuard) -> Self {
         Self {
             body,
@@ -173,36 +172,36 @@ impl HttpBody for ServedBody {
     }
 }
 
-/// How long a client may take for what.
+/// The timeouts of a client connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadlines {
-    /// Between requests.
+    /// Time allowed between requests.
     pub(crate) idle: Duration,
-    /// For a whole header.
+    /// Time allowed for a whole header to arrive.
     pub(crate) header: Duration,
-    /// For taking the next part of an answer.
+    /// Time allowed for the client to accept the next part of a response.
     pub(crate) write: Duration,
 }
 
-/// A stream that fails with `TimedOut` when a deadline passes.
+/// A stream that fails with `TimedOut` when one of its timeouts expires.
 #[derive(Debug)]
 pub(crate) struct DeadlineStream<S> {
     stream: S,
     phase: Arc<Phase>,
     deadlines: Deadlines,
     counts: Counts,
-    /// Set while a read is pending, for the phase it was set in.
+    /// The timer of a pending read, with the phase in which it was started.
     read_timer: Option<(u8, Pin<Box<Sleep>>)>,
-    /// Set while a write is pending.
+    /// The timer of a pending write.
     write_timer: Option<Pin<Box<Sleep>>>,
-    /// Set when the client has closed its half while a request was served: until then that is
-    /// kept from the HTTP server.
+    /// Set when the client half-closes during a request. EOF is hidden from the HTTP server until
+    /// this timer fires.
     half_closed: Option<Pin<Box<Sleep>>>,
     expired: Option<Limit>,
 }
 
 impl<S> DeadlineStream<S> {
-    /// Guards `stream`; the HTTP server tells `phase` what it does.
+    /// Wraps `stream`. The HTTP server reports its progress through `phase`.
     pub(crate) fn new(stream: S, phase: Arc<Phase>, deadlines: Deadlines, counts: Counts) -> Self {
         Self {
             stream,
@@ -216,19 +215,19 @@ impl<S> DeadlineStream<S> {
         }
     }
 
-    /// Tells the client why it is cut off, if its header was late; as much as can be sent at once.
+    /// Sends a best-effort 408 response if the header timed out.
     pub(crate) async fn explain(&mut self)
     where
         S: AsyncWrite + Unpin,
     {
         if self.expired == Some(Limit::HeaderTime) {
             let sent = self.stream.write_all(HEADER_LATE);
-            // A client that does not take it has been told enough.
+            // Best effort: the client may not be reading.
             drop(tokio::time::timeout(LINGER, sent).await);
         }
     }
 
-    /// Fails for good; counted once, however often it is asked again.
+    /// Fails with `TimedOut`. The timeout is counted only once, however often the stream is polled.
     fn expire<T>(&mut self, limit: Limit) -> Poll<io::Result<T>> {
         if self.expired.replace(limit).is_none() {
             self.counts.limit_hit(limit);
@@ -236,7 +235,7 @@ impl<S> DeadlineStream<S> {
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// A pending read: starts or checks the timer of the phase.
+    /// Starts or polls the current phase's timer while a read is pending.
     fn check_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let phase = self.phase.get();
         let (length, limit) = match phase {
@@ -247,6 +246,7 @@ impl<S> DeadlineStream<S> {
                 return Poll::Pending;
             }
         };
+        // Restart only when the phase changes, so that a trickling client cannot extend its time.
         let timer = match &mut self.read_timer {
             Some((set_in, timer)) if *set_in == phase => timer,
             timer => &mut timer.insert((phase, sleep(length))).1,
@@ -255,7 +255,8 @@ impl<S> DeadlineStream<S> {
         self.expire(limit)
     }
 
-    /// The end that the client has sent, once nothing is served any more or it has lasted too long.
+    /// Reports the client's EOF once no request is being served or the half-close timeout has
+    /// expired.
     fn check_half_closed(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.half_closed {
             Some(timer) if self.phase.get() == SERVING => timer.as_mut().poll(context).map(Ok),
@@ -296,6 +297,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for DeadlineStream<S> {
         let before = buffer.filled().len();
         match Pin::new(&mut self.stream).poll_read(context, buffer) {
             Poll::Pending => self.check_read(context),
+            // EOF after a complete request may be a half-close, so hold it back.
             Poll::Ready(Ok(()))
                 if self.phase.get() == SERVING
                     && buffer.filled().len() == before
@@ -305,6 +307,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for DeadlineStream<S> {
                 self.check_half_closed(context)
             }
             ready @ Poll::Ready(_) => {
+                // The first byte of the next request starts the header timeout.
                 if self.phase.get() == IDLE && !buffer.filled().is_empty() {
                     self.phase.set(HEADER);
                 }
@@ -343,15 +346,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for DeadlineStream<S> {
     }
 }
 
-/// Closes a connection so that the client gets to read the last answer: closing with unread
-/// octets would make the system reset it. Reads on for a bounded time and amount.
+/// Closes a connection so that the client can still read the last response. Closing with unread
+/// input would make the kernel reset the connection, so input is discarded for a bounded time and
+/// size.
 pub(crate) async fn linger(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
     let rest = async {
         stream.shutdown().await?;
         let mut rest = stream.take(LINGER_OCTETS_MAX);
         tokio::io::copy(&mut rest, &mut tokio::io::sink()).await
     };
-    // Whether the client has read it cannot be known, and nothing is left to do then.
+    // There is no way to know whether the client read the response, so ignore the result.
     drop(tokio::time::timeout(LINGER, rest).await);
 }
 
@@ -422,7 +426,7 @@ mod tests {
         let (mut server, mut client, phase) = guarded();
         let receiving = phase.serve();
         client.shutdown().await.unwrap();
-        // One that breaks off inside of its request gets nothing.
+        // A client that closes in the middle of its request gets no grace period.
         assert_eq!(server.read(&mut octet).await.unwrap(), 0);
         drop(receiving);
 

@@ -1,4 +1,4 @@
-//! Figures of the HTTP part.
+//! Metrics of the HTTP server.
 
 use axum::http::{Method, Uri};
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue};
@@ -11,33 +11,33 @@ use tokio::time::Instant;
 use herald_base::clock;
 use herald_base::metrics::figures;
 
-/// Upper bounds of the buckets for the time of a request, in seconds.
+/// Upper bounds of the request duration buckets, in seconds.
 const SECONDS: [f64; 12] = [
     0.000_1, 0.000_25, 0.001, 0.002_5, 0.01, 0.025, 0.1, 0.25, 1.0, 2.5, 10.0, 60.0,
 ];
 
-/// Which bound a client met.
+/// A limit that a client ran into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 pub(crate) enum Limit {
-    /// Longest body: 413.
+    /// Body size: 413.
     Body,
-    /// Time for a body to arrive: 408.
+    /// Body timeout: 408.
     BodyTime,
-    /// Memory of all bodies together: 503.
+    /// Total memory of request bodies: 503.
     BodyMemory,
-    /// Memory of all unread responses together: 503.
+    /// Total memory of unread responses: 503.
     ResponseMemory,
-    /// Longest or most header fields: 431.
+    /// Header size or number of header fields: 431.
     Header,
-    /// Time for a header to arrive: 408.
+    /// Header timeout: 408.
     HeaderTime,
-    /// Time without a request: the connection is closed.
+    /// Idle timeout: the connection is closed.
     IdleTime,
-    /// Time in which a client takes nothing of its answer: the connection is closed.
+    /// Write timeout: the connection is closed.
     WriteTime,
-    /// Connections in all: 503.
+    /// Total connections: 503.
     Connections,
-    /// Connections of one client address: 429.
+    /// Connections per client address: 429.
     ClientConnections,
 }
 
@@ -54,14 +54,14 @@ struct TimeLabels {
     waits: Waits,
 }
 
-/// Whether a request may wait for a change, so that its time says nothing about speed.
+/// Whether a request may be a blocking query, whose duration says nothing about performance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, EncodeLabelValue)]
 enum Waits {
     Yes,
     No,
 }
 
-/// What is counted of a request, taken before it is served.
+/// The metric labels and start time of a request, captured before it is served.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Request {
     group: &'static str,
@@ -71,7 +71,7 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// A request that begins now.
+    /// Starts timing a request.
     pub(crate) fn begin(method: &Method, uri: &Uri) -> Self {
         Self {
             group: group(uri.path()),
@@ -87,7 +87,7 @@ impl Request {
 }
 
 figures! {
-    /// Counts the requests of all connections.
+    /// Request and connection metrics of the HTTP server.
     pub(crate) struct Counts {
         requests: Family<RequestLabels, Counter> = "http_requests",
             "Requests answered, by API group, method and status";
@@ -104,7 +104,7 @@ figures! {
 }
 
 impl Counts {
-    /// Counts an answer and the time that it took.
+    /// Records a response and its latency.
     pub(crate) fn answered(&self, request: Request, status: u16) {
         let (group, waits) = (request.group, request.waits);
         let labels = RequestLabels {
@@ -118,12 +118,12 @@ impl Counts {
         times.observe(time.as_secs_f64());
     }
 
-    /// Counts a bound that was met.
+    /// Records that a limit was hit.
     pub(crate) fn limit_hit(&self, limit: Limit) {
         self.limits.with([limit.into()]).inc();
     }
 
-    /// Counts an accepted connection.
+    /// Records an accepted connection.
     pub(crate) fn accepted(&self) {
         self.accepted.inc();
     }
@@ -133,7 +133,7 @@ fn histogram() -> Histogram {
     Histogram::new(SECONDS)
 }
 
-/// The methods that exist; clients can invent others without end.
+/// Returns the label for `method`. Unknown methods share one label to bound cardinality.
 fn method_label(method: &Method) -> &'static str {
     match *method {
         Method::GET => "GET",
@@ -151,7 +151,7 @@ fn may_wait(query: &str) -> bool {
     pairs.any(|pair| pair.starts_with("index=") || pair.starts_with("hash="))
 }
 
-/// The API group that a path belongs to.
+/// Returns the endpoint group that `path` belongs to.
 fn group(path: &str) -> &'static str {
     let (version, rest) = path
         .strip_prefix('/')

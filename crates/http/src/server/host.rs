@@ -1,9 +1,9 @@
-//! Whose name a request was sent to, and whose web page sent it.
+//! Protects against DNS rebinding and cross-site writes.
 //!
-//! A page that a browser has loaded from anywhere may have its own name resolve to 127.0.0.1 and
-//! then read and write as the user's own programs do (DNS rebinding). Its requests carry that name:
-//! over a loopback address only names that no stranger can hand out are served. A page may also
-//! send a write to any address without reading the answer; browsers say whose page it was.
+//! Any web page can make its own name resolve to 127.0.0.1 and then read and write like a local
+//! program (DNS rebinding). Its requests carry that name in `Host`, so a loopback address serves
+//! only names that an attacker cannot control. A page can also send a write to any address without
+//! reading the response; such writes are recognised by the origin headers that browsers add.
 
 use std::net::IpAddr;
 
@@ -15,11 +15,11 @@ use super::machine_names::MachineNames;
 use crate::error::ApiError;
 use crate::query::cut;
 
-/// How the site of a page stands to the one that it sends a request to (Fetch Metadata §2.3).
+/// The relation between a page's site and the target of its request (Fetch Metadata §2.3).
 const SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// Domains that no public name server has: that of RFC 6761 §6.3, and those below which container
-/// runtimes name their host.
+/// Domains that public DNS does not serve: `.localhost` (RFC 6761 §6.3) and those under which
+/// container runtimes name their host.
 const LOCAL_SUFFIXES: [&str; 6] = [
     ".localhost",
     ".containers.internal",
@@ -29,7 +29,7 @@ const LOCAL_SUFFIXES: [&str; 6] = [
     ".minikube.internal",
 ];
 
-/// The names under which clients may speak to this agent.
+/// Decides which host names and origins clients may use with this agent.
 #[derive(Debug)]
 pub(crate) struct Hosts {
     /// `http_config.allowed_hosts`, in lower case.
@@ -38,7 +38,7 @@ pub(crate) struct Hosts {
 }
 
 impl Hosts {
-    /// Those of this machine, and the `allowed` ones, in lower case.
+    /// Allows this machine's own names and the names in `allowed`, which must be in lower case.
     pub(crate) fn new(allowed: Vec<String>) -> Self {
         Self {
             allowed,
@@ -46,12 +46,12 @@ impl Hosts {
         }
     }
 
-    /// Checks the host that `request` names, and the page that sent it. `local` is the address that
-    /// it came to.
+    /// Validates the host and origin of `request`, which arrived on the address `local`.
     ///
     /// # Errors
-    /// 400: no host where there must be one, several, or none that can be read (RFC 9112 §3.2). 403:
-    /// a name of others on a loopback address, or a write from a page of another site.
+    /// 400: the `Host` header is missing where required, repeated or malformed (RFC 9112 §3.2).
+    /// 403: an untrusted name was used on a loopback address, or a page of another site sent a
+    /// write.
     pub(crate) fn check<B>(&self, request: &Request<B>, local: IpAddr) -> Result<(), ApiError> {
         let host = named_host(request)?;
         if let Some(host) = host.as_ref().map(Authority::host)
@@ -68,7 +68,7 @@ impl Hosts {
         self.validate_page(request, host.as_ref())
     }
 
-    /// Whether no stranger can let `host` resolve to a loopback address.
+    /// Returns whether `host` is safe from DNS rebinding.
     fn is_own(&self, host: &str) -> bool {
         let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
         if bare.unwrap_or(host).parse::<IpAddr>().is_ok() {
@@ -81,8 +81,8 @@ impl Hosts {
             || self.machine.has(&name)
     }
 
-    /// Refuses what a page of another site sends, but for reads, whose answers browsers keep from it.
-    /// Programs that are no browsers say nothing of a page.
+    /// Rejects cross-site writes. Reads are allowed, because browsers hide the response from the
+    /// page. Clients other than browsers send no origin headers and always pass.
     fn validate_page<B>(
         &self,
         request: &Request<B>,
@@ -100,6 +100,7 @@ impl Hosts {
             let text = "a web page of another site may only read";
             return Err(ApiError::new(StatusCode::FORBIDDEN, text));
         }
+        // Without Fetch Metadata, fall back to the `Origin` header.
         let mut origins = headers.get_all(ORIGIN).iter();
         match origins.find(|origin| !self.may_write(origin, host)) {
             None => Ok(()),
@@ -113,27 +114,27 @@ impl Hosts {
         }
     }
 
-    /// Whether a page of `origin` may write: that of the `host` itself, or of one that is allowed.
+    /// Returns whether a page from `origin` may write: it must match `host` or be an allowed host.
     fn may_write(&self, origin: &HeaderValue, host: Option<&Authority>) -> bool {
         let origin = Uri::try_from(origin.as_bytes()).ok();
         let origin = origin.as_ref().filter(|origin| origin.scheme().is_some());
         let Some(page) = origin.and_then(Uri::authority) else {
-            return false; // "null": a page that hides where it is from.
+            return false; // "null": an opaque origin.
         };
         host == Some(page) || self.allowed.contains(&plain(page.host()))
     }
 }
 
-/// A name in lower case, without the final dot.
+/// Lowercases a host name and strips its trailing dot.
 fn plain(host: &str) -> String {
     let name = host.strip_suffix('.').unwrap_or(host);
     name.to_ascii_lowercase()
 }
 
-/// The host that a request names; `None` where it may name none.
+/// Returns the host that a request names, or `None` if it legitimately names none.
 ///
 /// # Errors
-/// 400.
+/// 400: the `Host` header is missing, repeated or malformed.
 fn named_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
     let mut fields = request.headers().get_all(HOST).iter();
     let field = match (fields.next(), fields.next()) {
@@ -142,7 +143,8 @@ fn named_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
         (Some(field), None) => field,
         (Some(_), Some(_)) => return Err(ApiError::bad_request("request has several Host fields")),
     };
-    // The name in an absolute target goes first (RFC 9112 §3.2.2); an empty field names no host.
+    // The host of an absolute-form target takes precedence (RFC 9112 §3.2.2). An empty `Host` names
+    // no host.
     match request.uri().authority() {
         Some(authority) => Ok(Some(authority.clone())),
         None if field.is_empty() => Ok(None),
@@ -175,7 +177,7 @@ mod tests {
         checked.map_or_else(|error| error.status().as_u16(), |()| 200)
     }
 
-    /// The status of a request to `10.0.0.1:8500` with these fields.
+    /// Returns the status for a request to `10.0.0.1:8500` with these headers.
     fn sent(method: Method, fields: &[(&str, &str)]) -> u16 {
         let mut request = Request::builder().method(method).uri("/v1/agent/leave");
         for (name, value) in [("Host", "10.0.0.1:8500")].iter().chain(fields) {
@@ -195,7 +197,7 @@ mod tests {
             "1.2.3",
             // An instance may be registered with the address 127.0.0.1.
             "evil.service.consul",
-            // A network can answer it by the domain that it tells machines to search.
+            // The network can resolve it through the search domain that it hands out.
             "a-name-without-dots",
             "sub.consul.example.com",
         ] {

@@ -1,7 +1,7 @@
-//! Serves the API to other parts of this agent, over connections in memory.
+//! Serves the API to other components of this agent over in-memory connections.
 //!
-//! Watches and `exec` so share their code with the command line, and work wherever HTTP listens, or if it
-//! does not. The callers bound their connections: one for each watch or job.
+//! This lets watches and `exec` share code with the CLI, and work regardless of where or whether
+//! HTTP listens. Callers bound their own connections: one per watch or job.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use tokio::sync::mpsc;
 use herald_base::task::Tasks;
 use herald_client::http::HttpClient;
 
-/// Connections that may wait to be served; further callers wait within their limit.
+/// Maximum number of connections queued for serving. Further callers wait, up to their timeout.
 const BACKLOG: usize = 32;
-/// Longest time for one request, beyond the wait of a long poll.
+/// Timeout for one request, on top of a blocking query's wait time.
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// Serves `router` until the tasks stop, and gives the client.
+/// Serves `router` until the tasks stop, and returns a client for it.
 pub(crate) fn serve(router: Router, tasks: &Tasks) -> HttpClient {
     let (pipes, mut arrivals) = mpsc::channel(BACKLOG);
     let connections = tasks.clone();
@@ -27,7 +27,7 @@ pub(crate) fn serve(router: Router, tasks: &Tasks) -> HttpClient {
         while let Some(pipe) = arrivals.recv().await {
             let service = TowerToHyperService::new(router.clone());
             let served = http1::Builder::new().serve_connection(TokioIo::new(pipe), service);
-            // The client learns of every failure itself.
+            // The client observes every failure itself.
             connections.spawn(async { drop(served.await) });
         }
     });

@@ -1,5 +1,5 @@
-//! The names that this machine itself has: its host name, and those that its table of hosts gives
-//! to its own addresses. No host in the network can lead them elsewhere.
+//! This machine's own names: its host name, and the names that `/etc/hosts` maps to its addresses.
+//! No other host on the network can control how they resolve.
 
 use std::collections::HashSet;
 use std::io::Read as _;
@@ -12,16 +12,16 @@ use tokio::time::Instant;
 
 use herald_base::clock;
 
-/// Where the system tells the host name.
+/// The file from which the host name is read.
 const HOST_NAME: &str = "/proc/sys/kernel/hostname";
-/// The table of hosts.
+/// The hosts file.
 const TABLE: &str = "/etc/hosts";
-/// Octets of the table that are read; some list very many names of others.
+/// Maximum number of bytes read from the hosts file, which can list very many unrelated names.
 const TABLE_OCTETS_MAX: u64 = 1024 * 1024;
-/// How long the names are kept before they are read again.
+/// How long the names are cached before they are reread.
 const KEPT: Duration = Duration::from_secs(10);
 
-/// The names of this machine, read when they are first asked for.
+/// This machine's names, loaded lazily and cached.
 #[derive(Debug)]
 pub(crate) struct MachineNames {
     table: PathBuf,
@@ -42,7 +42,7 @@ impl MachineNames {
         }
     }
 
-    /// Whether this machine has `name`, given in lower case.
+    /// Returns whether `name`, which must be in lower case, belongs to this machine.
     pub(crate) fn has(&self, name: &str) -> bool {
         let now = clock::now();
         let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
@@ -59,7 +59,7 @@ impl MachineNames {
             names.insert(name.trim().to_ascii_lowercase());
         }
         let mut octets = Vec::new();
-        // A table that cannot be read names no host.
+        // An unreadable hosts file contributes no names.
         if let Ok(file) = std::fs::File::open(&self.table) {
             drop(file.take(TABLE_OCTETS_MAX).read_to_end(&mut octets));
         }
@@ -68,14 +68,14 @@ impl MachineNames {
     }
 }
 
-/// The names that a table of hosts gives to addresses of this machine.
+/// Returns the names that a hosts file maps to this machine's addresses.
 fn own_names(table: &str) -> impl Iterator<Item = String> {
     let mut last = None;
     table.lines().flat_map(move |line| {
         let entry = line.split('#').next().unwrap_or_default();
         let mut words = entry.split_whitespace();
         let ip = words.next().and_then(|ip| ip.parse::<IpAddr>().ok());
-        // Long tables mostly repeat one address.
+        // Long hosts files mostly repeat one address, so reuse the previous result.
         let own = match (ip, last) {
             (None, _) => false,
             (Some(ip), Some((known, own))) if ip == known => own,
@@ -90,7 +90,7 @@ fn own_names(table: &str) -> impl Iterator<Item = String> {
     })
 }
 
-/// Whether this machine has the address: the system lets a program have only those.
+/// Returns whether `ip` belongs to this machine. The kernel only allows binding to local addresses.
 fn is_own(ip: IpAddr) -> bool {
     ip.is_loopback() || (!ip.is_unspecified() && UdpSocket::bind((ip, 0)).is_ok())
 }

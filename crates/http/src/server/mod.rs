@@ -1,4 +1,4 @@
-//! Listens, bounds the connections, and hands each request to the router.
+//! Accepts connections, enforces the connection limits, and passes each request to the router.
 
 pub(crate) mod body;
 pub(crate) mod connection;
@@ -46,9 +46,10 @@ use super::error::ApiError;
 use super::extract::Client;
 use super::{Config, StartError};
 
-/// Pause after a connection could not be accepted, mostly for want of file descriptors.
+/// Delay after a failed accept, which usually means the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Refused connections that may wait for their client to read why; further ones are just closed.
+/// Maximum number of rejected connections kept open to deliver their error. Further ones are closed
+/// immediately.
 const REFUSALS_MAX: usize = 256;
 /// Smallest buffer that hyper accepts.
 const BUFFER_OCTETS_MIN: usize = 8_192;
@@ -56,7 +57,7 @@ const BUFFER_OCTETS_MIN: usize = 8_192;
 /// Binds every address.
 ///
 /// # Errors
-/// The first address that cannot be bound; the others are released again.
+/// Fails at the first address that cannot be bound, and releases the others.
 pub(crate) async fn listen(
     addresses: &[SocketAddr],
     sockets: &Sockets,
@@ -143,7 +144,8 @@ impl Server {
                     _place: place,
                 };
                 self.counts.open.inc();
-                // The connection watches for the end itself, so that its answer gets out.
+                // The connection handles shutdown itself, so that a response in flight is still
+                // sent.
                 self.tasks.spawn_draining(place.run(stream, client));
             }
             Err(Full::All) => self.refuse(stream, client.ip(), Limit::Connections),
@@ -188,8 +190,8 @@ impl Server {
         let mut builder = http1::Builder::new();
         builder
             .timer(TokioTimer::new())
-            // `DeadlineStream` has the deadlines. This one only makes hyper read again after an answer,
-            // which starts the idle time there.
+            // `DeadlineStream` enforces the real timeouts. This one only makes hyper read again
+            // after a response, which starts the stream's idle timer.
             .header_read_timeout(self.config.idle_deadline + self.config.header_deadline)
             .max_headers(self.config.header_fields_max)
             .max_header_size(self.config.header_octets_max)
@@ -199,7 +201,7 @@ impl Server {
     }
 }
 
-/// The place that one open connection takes.
+/// An open connection, holding its permit under the connection limits.
 struct Place {
     server: Arc<Server>,
     _place: clients::Place,
@@ -217,7 +219,7 @@ impl Place {
         let Ok(local) = stream.local_addr() else {
             return; // The client is gone.
         };
-        // An answer must not wait for the client's acknowledgement of the one before.
+        // A response must not wait for the client to acknowledge the previous one.
         drop(stream.set_nodelay(true));
         let phase = Arc::new(Phase::new());
         let deadlines = Deadlines {
@@ -238,6 +240,8 @@ impl Place {
         let mut connection = server
             .builder()
             .serve_connection(TokioIo::new(guarded), service);
+        // Poll without shutdown, so that the stream can be taken back for a 408 or a lingering
+        // close.
         let ended = tokio::select! {
             result = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(result),
             () = server.stopping.cancelled() => None,
@@ -245,6 +249,7 @@ impl Place {
         let result = if let Some(result) = ended {
             result
         } else {
+            // The agent is stopping: give the request in flight a grace period.
             Pin::new(&mut connection).graceful_shutdown();
             let rest = poll_fn(|context| connection.poll_without_shutdown(context));
             match tokio::time::timeout(server.config.drain, rest).await {
@@ -265,7 +270,7 @@ impl Place {
     }
 }
 
-/// Answers one request, whatever it is; `local` is the address that it came to.
+/// Handles one request. `local` is the address on which it arrived.
 async fn answer(
     server: &Server,
     mut request: Request<ReceivedBody<Incoming>>,
@@ -283,7 +288,8 @@ async fn answer(
         let Ok(response) = server.router.clone().oneshot(request).await;
         response
     };
-    // A write has happened by now, and must not look as if it had failed.
+    // Writes skip the budget by default: they have already been applied and must not appear to have
+    // failed.
     if is_read || response.extensions().get::<OverBudget>().is_some() {
         let reserved = server.responses.reserve(response, client.ip()).await;
         response = reserved.unwrap_or_else(|error| {
@@ -293,6 +299,7 @@ async fn answer(
     }
     server.counts.answered(counted, response.status().as_u16());
     let closes = response.headers().contains_key(CONNECTION);
+    // The connection can be reused only if the rest of the request body is consumed.
     if !closes && !body::skip(rest).await {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);
@@ -300,7 +307,7 @@ async fn answer(
     response
 }
 
-/// 301 to the cleaned path where the path is not clean; 400 where there is none.
+/// Returns a 301 to the cleaned path if the path is not clean, or a 400 if the target has no path.
 fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
     let path = uri.path();
     if !path.starts_with('/') {
@@ -309,7 +316,8 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
     }
     let mut target = match clean(path) {
         _ if Some(path) == KEYS.strip_suffix('/') => KEYS.to_owned(),
-        // A client that follows the redirect would overwrite another key, or lose its write in a GET.
+        // A client that followed the redirect would overwrite a different key, or turn its write
+        // into a GET.
         Cow::Owned(_) if path.starts_with(KEYS) && !method.is_safe() => {
             let text = "Invalid key: its path has an empty segment, . or ..; to use such a key, \
                         write its slashes as %2F";
@@ -325,7 +333,7 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
     Some(moved(method, &target))
 }
 
-/// 301 to `target`, with a link in the body for GET.
+/// Builds a 301 response to `target`, with a link in the body for GET.
 pub(crate) fn moved(method: &Method, target: &str) -> Response<Body> {
     let Ok(location) = HeaderValue::from_str(target) else {
         return ApiError::bad_request("request target is no URL").into_response();

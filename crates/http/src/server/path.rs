@@ -1,14 +1,14 @@
-//! Normalises the path of a request once, before anything is looked up by it.
+//! Normalises a request's path once, before routing.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// The path before a key.
+/// The path prefix of KV keys.
 pub(crate) const KEYS: &str = "/v1/kv/";
 
-/// The path without empty, `.` and `..` segments, also where those dots are percent-encoded
-/// (RFC 3986 §6.2.2.2); a trailing slash stays. Borrowed when it is clean already. Encoded slashes
-/// are data and stay as they are.
+/// Resolves empty, `.` and `..` segments, including percent-encoded dots (RFC 3986 §6.2.2.2). A
+/// trailing slash is preserved, and so are encoded slashes, which are data. Borrows the path if it
+/// is already clean.
 pub(crate) fn clean(path: &str) -> Cow<'_, str> {
     let inner = path.strip_prefix('/').unwrap_or(path);
     let (segments, trailing) = match inner.strip_suffix('/') {
@@ -39,7 +39,7 @@ pub(crate) fn clean(path: &str) -> Cow<'_, str> {
     Cow::Owned(cleaned)
 }
 
-/// 1 for `.`, 2 for `..`, in any encoding; 0 for anything else.
+/// Returns 1 for `.`, 2 for `..` (in any encoding), and 0 for any other segment.
 fn dots(segment: &str) -> usize {
     let is_encoded = |text: &str| {
         text.get(..3)
@@ -59,7 +59,7 @@ fn dots(segment: &str) -> usize {
     if count > 2 { 0 } else { count }
 }
 
-/// `text` with the characters that mean something in HTML, in text or in an attribute, escaped.
+/// Escapes `text` for use in HTML content or attributes.
 pub(crate) fn escape_html(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
@@ -69,7 +69,7 @@ pub(crate) fn escape_html(text: &str) -> String {
             '&' => escaped.push_str("&amp;"),
             '"' => escaped.push_str("&#34;"),
             '\'' => escaped.push_str("&#39;"),
-            // Control and direction characters would change how the rest is shown.
+            // Control and bidirectional characters would change how the rest is displayed.
             '\u{0}'..='\u{1f}'
             | '\u{7f}'..='\u{9f}'
             | '\u{200e}'

@@ -11,18 +11,18 @@ use herald_base::conn_limit::shares::{Reservation, Shares};
 
 use crate::error::ApiError;
 
-/// Responses up to this length do not count: the socket's buffer takes them.
+/// Responses up to this size are exempt, because they fit in the socket buffer.
 const FREE_BYTES: usize = 64 * 1024;
 
-/// The memory that the responses of all connections share.
+/// The memory budget shared by the responses of all connections.
 #[derive(Debug)]
 pub(crate) struct ResponseBudget {
     shares: Shares,
     max_client_bytes: usize,
 }
 
-/// Marks a response that counts although its request is no GET, and makes the error that replaces it
-/// from the reason. That error must say whether anything was written.
+/// Response extension that makes a non-GET response count against the budget. Its function builds
+/// the replacement error from a reason, and that error must say whether anything was written.
 #[derive(Clone)]
 pub(crate) struct OverBudget(pub(crate) fn(&str) -> ApiError);
 
@@ -39,7 +39,7 @@ impl AsRef<[u8]> for Reserved {
 }
 
 impl ResponseBudget {
-    /// Allows `max_bytes` in all, and half of that for one address.
+    /// Allows `max_bytes` in total, and half of that per client address.
     pub(crate) fn new(max_bytes: usize) -> Self {
         let max_client_bytes = max_bytes / 2;
         Self {
@@ -48,16 +48,18 @@ impl ResponseBudget {
         }
     }
 
-    /// Counts `response` until it is sent. One that is longer than the share of an address takes all of it.
+    /// Charges `response` to the budget until it is sent. A response larger than an address's quota
+    /// takes the whole quota.
     ///
     /// # Errors
-    /// 503: the budget is used up. Safe to retry. Or the error of [`OverBudget`].
+    /// 503: the budget is exhausted; safe to retry. If the response has an [`OverBudget`]
+    /// extension, its error is returned instead.
     pub(crate) async fn reserve(
         &self,
         response: Response,
         client: IpAddr,
     ) -> Result<Response, ApiError> {
-        // A stream has no known length, and bounds its own buffer.
+        // A stream has no known length and bounds its own buffer.
         let length = response.body().size_hint().exact().unwrap_or(0);
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         if length <= FREE_BYTES {

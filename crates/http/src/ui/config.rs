@@ -1,4 +1,4 @@
-//! The keys of `ui_config`.
+//! The `ui_config` settings.
 
 use herald_base::document::{Field, keys};
 
@@ -6,18 +6,19 @@ keys! {
     /// The settings of the console.
     #[derive(Clone, Debug)]
     pub struct Config {
-        /// Path at which the console is served: letters, digits, `-`, `_` and `/`. A proxy in front
-        /// may add any prefix without this key. `ui_config.content_path` is another spelling.
+        /// Path at which the console is served; may contain letters, digits, `-`, `_` and `/`. A
+        /// reverse proxy can add a prefix without this setting. `ui_config.content_path` is an
+        /// alias.
         path: String = "/ui/".to_owned() => key_with("ui_content_path", path).shown("UIContentPath"),
-        /// Hides every button of the console that writes. The HTTP API takes writes all the same.
+        /// Hides all console buttons that write. The HTTP API still accepts writes.
         read_only: bool => key("ui_config.read_only"),
-        /// Address of a dashboard to which each service's page links, with `http` or `https`. The
-        /// console fills in `{{Service.Name}}` and `{{Datacenter}}`.
+        /// `http` or `https` URL of a dashboard that each service's page links to. The console
+        /// substitutes `{{Service.Name}}` and `{{Datacenter}}`.
         dashboard: String => key_with("ui_config.dashboard_url_templates.service", link),
     }
 }
 
-/// Reads a path, and gives it a slash at both ends.
+/// Reads a path and normalises it to start and end with a slash.
 fn path(field: &mut Field<'_>) -> Option<String> {
     let text: String = field.filled()?.get()?;
     let segments: Vec<_> = text.split('/').filter(|it| !it.is_empty()).collect();

@@ -1,9 +1,10 @@
-//! Serves the console: the static files of `files/`, and a `plain` page for browsers without scripts.
+//! Serves the web console: embedded static files, and a `plain` page for browsers without
+//! JavaScript.
 //!
-//! The files are served as they are written. They hold no data, so they need no token.
+//! The files are served without a build step. They contain no data, so they need no token.
 //!
-//! **Invariant**: every link and redirect is relative, so the console works below any path of a proxy.
-//! **Invariant**: the content policy allows no inline script or style, and no other host.
+//! **Invariant**: every link and redirect is relative, so the console works under any proxy prefix.
+//! **Invariant**: the content security policy allows no inline script or style, and no other host.
 
 mod config;
 mod plain;
@@ -31,7 +32,7 @@ use crate::server::path::escape_html;
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
     img-src 'self' data:; form-action 'none'; base-uri 'none'; frame-ancestors 'none'";
 
-/// The answer at the console's path while it is off.
+/// The response at the console's path while the console is disabled.
 const OFF: &str = "the console is off: start the agent with -ui, or set ui_config.enabled = true";
 
 /// Pairs each name with the content of its file.
@@ -39,16 +40,16 @@ macro_rules! embed {
     ($($name:literal)*) => { &[$(($name, include_str!(concat!("files/", $name)))),*] };
 }
 
-/// The files beside `index.html`.
+/// The static files other than `index.html`.
 const FILES: &[(&str, &str)] = embed!(
     "console.css" "main.js" "api.js" "dom.js" "visit.js" "widgets.js" "controls.js"
     "pages/overview.js" "pages/catalog.js" "pages/agent.js" "pages/keys.js"
 );
 
-/// The pages that Consul's console has too, below the name of a datacenter.
+/// The pages that Consul's UI also has, under a datacenter name.
 const CONSUL_PAGES: [&str; 4] = ["overview", "services", "nodes", "kv"];
 
-/// Adds the console if it is `on`, and the answer of `/`.
+/// Adds the route for `/`, and the console's routes if it is `enabled`.
 pub(crate) fn routes(routes: Routes, on: bool, config: &Config) -> Routes {
     let path = config.path.as_str();
     let bare = path.trim_end_matches('/');
@@ -75,11 +76,11 @@ pub(crate) fn routes(routes: Routes, on: bool, config: &Config) -> Routes {
 
 struct Console {
     config: Config,
-    /// Made at the first request: an agent whose console nobody opens compresses nothing.
+    /// Built on the first request, so that an unused console costs no compression.
     files: OnceLock<Vec<File>>,
 }
 
-/// A file that is ready to be sent.
+/// A static file, precompressed and ready to send.
 struct File {
     name: &'static str,
     octets: Bytes,
@@ -127,7 +128,7 @@ impl File {
     fn new(name: &'static str, octets: Bytes) -> Self {
         Self {
             name,
-            // Weak, since both encodings have it (RFC 9110 §8.8.1).
+            // A weak tag, because both encodings share it (RFC 9110 §8.8.1).
             tag: format!("W/\"{:08x}\"", crc32c::crc32c(&octets)),
             gzipped: gzip(&octets, Compression::best()),
             octets,
@@ -144,7 +145,7 @@ impl File {
             (CONTENT_TYPE, media_type),
             (CONTENT_SECURITY_POLICY, POLICY),
             (REFERRER_POLICY, "no-referrer"),
-            // The browser asks each time, so an upgrade never mixes files of two builds.
+            // Revalidate every time, so that an upgrade never mixes files from two builds.
             (CACHE_CONTROL, "no-cache"),
             (ETAG, &self.tag),
         ];
@@ -160,7 +161,8 @@ impl File {
     }
 }
 
-/// Translates a path of Consul's console, such as `dc1/services/web/instances`, into a route of this one.
+/// Translates a path of Consul's UI, such as `dc1/services/web/instances`, into a route of this
+/// console.
 fn route_of_consul(path: &str, own_datacenter: &str) -> Option<String> {
     let segments: Vec<_> = path.split('/').collect();
     let kept = match segments.as_slice() {

@@ -1,7 +1,7 @@
-//! `/ui/plain`: one page that is made on the server, for browsers without scripts.
+//! `/ui/plain`: a server-rendered page for browsers without JavaScript.
 //!
-//! **Invariant**: every text from outside goes through [`escape_html`], and the content policy
-//! allows neither scripts nor inline styles, so that a name like `<script>` is only a name.
+//! **Invariant**: all untrusted text goes through [`escape_html`], and the content security policy
+//! allows neither scripts nor inline styles, so a name like `<script>` is harmless.
 
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -26,19 +26,19 @@ use crate::extract::Token;
 use crate::query::Query;
 use crate::server::path::escape_html;
 
-/// Most services, nodes and members shown.
+/// Maximum number of rows in each table.
 const ROWS_MAX: usize = 500;
-/// Most instances looked at for the health of all services together.
+/// Maximum number of instances examined to compute the health of all services.
 const INSTANCES_MAX: usize = 50_000;
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; style-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'",
 );
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 
-/// `GET /ui/plain`: services, nodes, members, the leader. `?name=` shows only names that contain it.
+/// `GET /ui/plain`: shows services, nodes, members and the leader. `?name=` filters by substring.
 ///
 /// # Errors
-/// 500: a client agent reaches no server.
+/// 500: a client agent cannot reach a server.
 pub(super) async fn page(
     State(app): State<Shared>,
     Token(token): Token,
@@ -75,10 +75,10 @@ pub(super) async fn page(
     Ok(response)
 }
 
-/// What the page shows.
+/// The data shown on the page.
 struct Page {
     state: Arc<store::State>,
-    /// The way from this page to the root of the agent, such as `../`.
+    /// The relative path from this page to the agent's root, such as `../`.
     root: String,
     wanted: String,
     title: String,
@@ -151,7 +151,7 @@ impl Page {
         table("Services", &heads, wanted.map(row))
     }
 
-    /// Passing, warning and critical instances.
+    /// Counts the passing, warning and critical instances of a service.
     fn health(&self, entry: &ServiceEntry) -> [usize; 3] {
         let mut counts = [0; 3];
         let [passing, warning, critical] = &mut counts;
@@ -211,7 +211,7 @@ impl Page {
     }
 }
 
-/// The worst status over the instance's checks and those of its node.
+/// Returns the worst status among the checks of the instance and its node.
 fn worst(node: Option<&NodeEntry>, instance: &Instance) -> Status {
     let of_node = node.into_iter().flat_map(NodeEntry::node_checks);
     let statuses = of_node
@@ -220,19 +220,19 @@ fn worst(node: Option<&NodeEntry>, instance: &Instance) -> Status {
     statuses.max().unwrap_or(Status::Passing)
 }
 
-/// Links a name to the answer of the API that has its checks.
+/// Renders a link from a name to the API endpoint that lists its checks.
 fn link(path: &str, name: &str, root: &str) -> String {
     let (target, name) = (encode(name), escape_html(name));
     format!("<a href=\"{root}v1/{path}/{target}?pretty&amp;stale\">{name}</a>")
 }
 
-/// A count in the colour of its status, pale when it is zero.
+/// Renders a count in the colour of its status, dimmed if it is zero.
 fn mark(status: &str, count: &str) -> String {
     let class = if count == "0" { "dim" } else { status };
     format!("<span class=\"{class}\">{count}</span>")
 }
 
-/// A table of cells that are HTML already; says so when it shows only the first rows.
+/// Renders a table from cells that are already HTML, with a note if it is truncated.
 fn table(title: &str, heads: &[&str], mut rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut html = String::new();
     let mut shown = 0_usize;

@@ -1,10 +1,11 @@
-//! How a cluster begins: a server without a log founds one, alone or with those that gossip shows.
+//! Cluster bootstrap: a server without a log creates a cluster, alone or with the servers it sees
+//! in gossip.
 //!
-//! `decide` is pure; `run` asks others what it wants to know and carries out what it says. Of the
-//! servers that wait for each other exactly one founds: with the same members in sight all choose the
-//! same founder.
+//! `decide` is pure; `run` queries the peers it needs and executes its decision. Of the servers
+//! that wait for each other exactly one bootstraps, because all choose the same one when they see
+//! the same members.
 //!
-//! **Invariant**: a server that has a log never founds a cluster, whatever it is told to.
+//! **Invariant**: a server that has a log never bootstraps, whatever its configuration.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -20,44 +21,44 @@ use herald_types::{Member, MemberStatus};
 use super::members::{GossipServer, changed, other_servers};
 use super::{Members, OwnServer};
 
-/// Time between two looks while nothing changes: others are asked again.
+/// Interval at which peers are queried again while nothing changes.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long the same servers must be in sight before one of them founds. Within that time, gossip
-/// shows every server that started with them.
+/// How long the set of servers must be stable before one bootstraps. Gossip reveals every server
+/// that started with them within this time.
 const SETTLE: Duration = Duration::from_millis(500);
-/// How long a server that is to lead alone, but also to join others, looks for those first: its host
-/// may have been rebuilt while they went on.
+/// How long a server with both `bootstrap` and join addresses first looks for an existing cluster:
+/// its host may have been rebuilt while the others kept running.
 const LOOK_FOR_OTHERS: Duration = Duration::from_secs(5);
-/// Longest wait for another server's answer.
+/// Timeout of a query to another server.
 const ANSWER: Duration = Duration::from_secs(2);
 
-/// Another server's answer to the question whether it is in a cluster.
+/// Whether another server is in a cluster, according to its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PeerAnswer {
-    /// It is in none.
+    /// The server is in no cluster.
     Free,
-    /// It is in one already.
+    /// The server is already in a cluster.
     InCluster,
-    /// It could not be asked.
+    /// The query failed.
     Silent,
 }
 
 /// The next step of the bootstrap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Decision {
-    /// Nothing: this server is in a cluster.
+    /// Nothing to do: this server is in a cluster.
     Member,
-    /// Wait for the servers that the text names.
+    /// Wait for what the message describes.
     Wait(String),
-    /// A mistake in the servers' configuration prevents the bootstrap.
+    /// An error in the servers' configuration prevents the bootstrap.
     Mistake(String),
-    /// This one is to be asked first.
+    /// Query this server first.
     Ask(ServerId, SocketAddr),
-    /// Found the cluster with these.
+    /// Bootstrap the cluster with these servers.
     Found(BTreeMap<ServerId, Peer>),
 }
 
-/// Other servers of herald in this datacenter that are alive and may vote.
+/// Returns the other herald servers in this datacenter that are alive and may vote.
 fn candidates(own: &OwnServer, members: &[Member]) -> Vec<GossipServer> {
     other_servers(own, members)
         .filter(|it| it.status == MemberStatus::Alive && it.may_vote)
@@ -65,8 +66,8 @@ fn candidates(own: &OwnServer, members: &[Member]) -> Vec<GossipServer> {
         .collect()
 }
 
-/// Decides from what is known. `asked` is what others have answered so far; `early` says that others
-/// may be about to show.
+/// Decides the next step. `responses` holds the peers' responses so far; `discovering` is true
+/// while other servers may still appear.
 fn decide(
     own: &OwnServer,
     members: &[Member],
@@ -98,6 +99,7 @@ fn decide(
     if let Some(wait) = wait_for_answers(&others, asked) {
         return wait;
     }
+    // Of the servers that expect the same count, the one with the smallest ID bootstraps.
     let founders = others.iter().filter(|other| other.expect == expected);
     if let Some(first) = founders.min_by_key(|other| other.id)
         && first.id < own.id
@@ -108,7 +110,7 @@ fn decide(
     Decision::Found(alone.into_iter().chain(others).collect())
 }
 
-/// What is wrong with how the servers were told to begin.
+/// Describes a conflict between the servers' bootstrap settings, if there is one.
 fn mistake(own: &OwnServer, others: &[GossipServer]) -> Option<String> {
     let expected = own.expect;
     others.iter().find_map(|other| {
@@ -130,7 +132,8 @@ fn mistake(own: &OwnServer, others: &[GossipServer]) -> Option<String> {
     })
 }
 
-/// Picks the next server to ask. No cluster is founded while one is in a cluster or silent.
+/// Returns the next server to query, or a reason to wait: no cluster is bootstrapped while a peer
+/// is in one or unreachable.
 fn wait_for_answers(
     others: &[GossipServer],
     asked: &BTreeMap<ServerId, PeerAnswer>,
@@ -150,7 +153,7 @@ fn wait_for_answers(
     Some(Decision::Ask(unasked.id, unasked.peer.address))
 }
 
-/// Founds a cluster if this server is to, and ends once it is in one.
+/// Bootstraps a cluster if so configured. Returns once this server is in one.
 pub(super) async fn run(own: OwnServer, members: impl Members, raft: Raft) {
     if raft.status().is_initialized() {
         if own.bootstrap || own.expect > 0 {
@@ -174,9 +177,9 @@ struct Driver<M> {
     own: OwnServer,
     members: M,
     raft: Raft,
-    /// Until when others may be about to show.
+    /// The time until which other servers may still appear.
     until: Instant,
-    /// What was logged last, so that it is not said twice.
+    /// The last message logged, to avoid repeating it.
     said: String,
 }
 
@@ -209,7 +212,7 @@ impl<M: Members> Driver<M> {
                     });
                     LOOK
                 }
-                // `look` has asked all servers already.
+                // `evaluate` has already queried all servers.
                 Decision::Ask(..) => LOOK,
             };
             tokio::select! {
@@ -220,7 +223,7 @@ impl<M: Members> Driver<M> {
         }
     }
 
-    /// Decides afresh, asking other servers as needed.
+    /// Decides from scratch, querying other servers as needed.
     async fn look(&self) -> Decision {
         let members = self.members.members();
         let mut asked = BTreeMap::new();
@@ -253,7 +256,7 @@ impl<M: Members> Driver<M> {
         }
     }
 
-    /// Logs what is new.
+    /// Logs `text` unless it repeats the last message.
     fn say(&mut self, text: String, log: impl FnOnce(&str)) {
         if text != self.said {
             log(&text);
@@ -262,8 +265,8 @@ impl<M: Members> Driver<M> {
     }
 }
 
-/// How long the same servers must still be in sight; `None` once they were for long enough. A server
-/// that founds alone does not wait.
+/// Returns how much longer the set of servers must stay stable, or `None` once it has settled. A
+/// server that bootstraps alone does not wait.
 fn settled(
     seen: &mut Option<(BTreeMap<ServerId, Peer>, Instant)>,
     servers: &BTreeMap<ServerId, Peer>,

@@ -2,7 +2,7 @@ use super::super::fixture::{foreign, id, now, own, peer, server, with};
 use super::*;
 use herald_raft::Server;
 
-/// What a server decides that is in no cluster, after all others have said `answer`.
+/// Returns the decision of a server without a cluster, once all peers have responded with `answer`.
 fn decided(own: &OwnServer, members: &[Member], answer: PeerAnswer) -> Decision {
     let mut asked = BTreeMap::new();
     loop {
@@ -199,7 +199,7 @@ async fn servers_must_stay_in_sight_before_one_founds_with_them() {
     assert_eq!(settled(&mut seen, &two, later), Some(SETTLE / 2));
     assert_eq!(settled(&mut seen, &three, start + SETTLE), Some(SETTLE));
     assert_eq!(settled(&mut seen, &three, start + SETTLE * 2), None);
-    // Alone there is nobody to be seen.
+    // A single server does not wait.
     let one = BTreeMap::from([(id(1), peer(1))]);
     assert_eq!(settled(&mut None, &one, start), None);
 }

@@ -1,12 +1,12 @@
-//! Doubts nodes whose agents are unreachable, long before gossip declares them dead.
+//! Marks nodes as unreachable long before gossip declares their agents dead.
 //!
-//! A doubted node's instances leave the answers as long as the service has other healthy ones, so a
-//! wrong doubt costs no client an answer. The pool decides which agents are reachable
-//! (`gossip::swim::witness`). This module tells the pool about closed connections, writes its verdicts
-//! to the log, and on the leader has it await the doubted nodes.
+//! An unreachable node's instances are omitted from answers as long as the service has other
+//! healthy ones, so a false mark costs no client an answer. The pool's fast probe decides which
+//! agents are reachable. This module reports closed connections to the pool, writes its verdicts to
+//! the log, and on the leader has it keep probing the marked nodes.
 //!
-//! **Invariant**: a doubt ends only when the agent answers, `serfHealth` is critical, or the node is no
-//! member.
+//! **Invariant**: a mark is cleared only when the agent responds, `serfHealth` is critical, or the
+//! node is no longer a member.
 
 mod damping;
 
@@ -30,19 +30,19 @@ use self::damping::Damping;
 use super::duty::{Duty, OPERATIONS_MAX};
 use super::{Config, Members, newest_kind};
 
-/// Time between two reviews of the doubted nodes by the leader.
+/// Interval at which the leader reviews the unreachable nodes.
 const REVIEW: Duration = Duration::from_millis(100);
-/// Time after which a closed connection is reported a second time: an agent that is stopped closes
-/// its gossip port last.
+/// Delay before a closed connection is reported again: a stopping agent closes its gossip port
+/// last.
 const SECOND_REPORT: Duration = Duration::from_millis(300);
-/// Least time between two searches for the members at closed connections.
+/// Minimum interval between two scans for the members behind closed connections.
 const REPORT_GAP: Duration = Duration::from_millis(20);
-/// Longest wait of a verdict for the log: it outlasts an election, and is out of date after that.
+/// Timeout for committing a verdict. It outlasts an election; after that the verdict is stale.
 const WRITE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// A pool in which this server is a witness.
+/// A pool in which this server runs fast probes.
 pub trait Witness: Members + Clone {
-    /// Hands the pool an input, as [`Pool::witness`] does.
+    /// Sends the fast probe an input, like [`Pool::witness`].
     fn witness(&self, input: WitnessInput) -> impl Future<Output = ()> + Send;
 
     /// Subscribes to the pool's verdicts, as [`Pool::verdicts`] does.
@@ -59,8 +59,8 @@ impl Witness for Pool {
     }
 }
 
-/// Starts to doubt unreachable nodes and to end doubts. `closed` gives the addresses whose connections
-/// with this server have closed.
+/// Starts the tasks that set and clear unreachable marks. `closed` yields the addresses whose
+/// connections to this server have closed.
 pub fn start_doubts(
     config: Config,
     pool: impl Witness,
@@ -82,7 +82,7 @@ pub fn start_doubts(
     doubter.clone().start(&doubter.raft, tasks);
 }
 
-/// Tells the pool, after `delay`, about the members at each address whose connection has closed.
+/// Reports the members behind each closed connection to the pool, after `delay`.
 async fn report(pool: impl Witness, mut closed: broadcast::Receiver<IpAddr>, delay: Duration) {
     while let Some(addresses) = next_batch(&mut closed).await {
         tokio::time::sleep(delay).await;
@@ -97,7 +97,7 @@ async fn report(pool: impl Witness, mut closed: broadcast::Receiver<IpAddr>, del
     }
 }
 
-/// Writes doubts and their ends.
+/// Writes unreachable marks to the log, and clears them.
 #[derive(Clone)]
 struct Doubter<P> {
     config: Config,
@@ -127,13 +127,14 @@ impl<P: Witness> Doubter<P> {
         while let Some(batch) = next_batch(&mut verdicts).await {
             let doubt = |it: &Verdict| Some((it.node.parse().ok()?, !it.reachable));
             if !self.write(batch.iter().filter_map(doubt).collect()).await {
-                // Verdicts that gathered while this server had no leader are out of date.
+                // Verdicts that queued up while this server had no leader are stale.
                 verdicts = verdicts.resubscribe();
             }
         }
     }
 
-    /// Has the pool await the doubted nodes that may return, and ends doubts that gossip has settled.
+    /// Has the pool probe the marked nodes that may return, and clears marks that gossip has
+    /// superseded.
     async fn review(&self, damping: &mut Damping) {
         let (members, state, now) = (self.pool.members(), self.reader.catalog(), clock::now());
         let statuses: HashMap<_, _> = members.iter().map(|it| (&*it.name, it.status)).collect();
@@ -146,7 +147,7 @@ impl<P: Witness> Doubter<P> {
             let is_settled = match statuses.get(name.as_str()) {
                 // The leader cannot ping itself, and is reachable since it leads.
                 Some(MemberStatus::Alive) => *name == self.config.node.name,
-                // Until the check is critical, only the doubt keeps the instances out.
+                // Until the check is critical, only the mark keeps the instances out of answers.
                 Some(_) => entry.has_failed(),
                 None => true,
             };
@@ -160,8 +161,8 @@ impl<P: Witness> Doubter<P> {
         self.write(settled).await;
     }
 
-    /// Writes for each node whether it is doubted, where that is news. Does not retry: the next missed
-    /// probe or review comes to the same result. Returns whether the log took them.
+    /// Writes the marks that differ from the catalog, and returns whether they were committed. Does
+    /// not retry: the next missed probe or review reaches the same result.
     async fn write(&self, doubts: BTreeMap<NodeName, bool>) -> bool {
         let state = self.reader.catalog();
         let is_news = |(name, doubted): &(NodeName, bool)| {
@@ -181,7 +182,7 @@ impl<P: Witness> Doubter<P> {
     async fn propose(&self, doubts: &[(NodeName, bool)]) -> Result<(), ProposeError> {
         let operation = |(node, doubted)| Operation::Doubt(node, doubted);
         let operations: Vec<_> = doubts.iter().cloned().map(operation).collect();
-        // A server stops at a command that it cannot read.
+        // A server halts at a command that it cannot decode.
         let newest = newest_kind(&self.config.datacenter, &self.pool.members());
         if operations.iter().any(|it| it.is_beyond(newest)) {
             return Ok(());
@@ -206,8 +207,8 @@ impl<P: Witness> Doubter<P> {
     }
 }
 
-/// Waits for a value and takes all that have gathered; `None` once the sender is gone. Skips values
-/// that were overwritten: gossip finds those nodes a little later.
+/// Waits for a value, then takes all that are queued. Returns `None` once the sender is gone.
+/// Values lost to lag are skipped: gossip detects those nodes a little later.
 async fn next_batch<T: Clone>(receiver: &mut broadcast::Receiver<T>) -> Option<Vec<T>> {
     let first = loop {
         match receiver.recv().await {

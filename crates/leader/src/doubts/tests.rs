@@ -18,7 +18,7 @@ fn name(text: &str) -> NodeName {
     text.parse().unwrap()
 }
 
-/// Has `damping` see a doubt that begins at `at` and ends right after.
+/// Records a mark that is set at `at` and cleared right away.
 fn doubt(damping: &mut Damping, node: &NodeName, at: Instant) {
     damping.note(std::iter::once(node), at);
     damping.note(std::iter::empty(), at);
@@ -59,11 +59,11 @@ fn a_minute_without_a_doubt_is_a_new_beginning() {
     assert!(damping.may_return(&node, later));
 }
 
-/// A pool whose members say what they are told to, and counts who looks for them.
+/// A scripted pool that counts its probes.
 #[derive(Clone)]
 struct Scripted {
     members: Arc<[Member]>,
-    /// Members that answer.
+    /// Whether the members respond.
     answers: Arc<AtomicBool>,
     looks: watch::Sender<u32>,
     verdicts: broadcast::Sender<Verdict>,
@@ -140,7 +140,7 @@ async fn a_doubt_ends_with_an_answer_and_not_because_nobody_says_anything() {
     let (answers, mut looks) = (Arc::clone(&pool.answers), pool.looks.subscribe());
     let state = reader.clone();
     start_doubts(config, pool, reader, raft, ended.subscribe(), &tasks);
-    // Each look begins after the one before has had its effect.
+    // Each probe starts after the previous one has taken effect.
     looks.wait_for(|looks| *looks >= 3).await.unwrap();
     assert_eq!(state.state().catalog.doubted_count(), 1);
     answers.store(true, Ordering::Relaxed);

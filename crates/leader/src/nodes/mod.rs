@@ -1,16 +1,16 @@
-//! Keeps a node in the catalog for each member of the LAN pool.
+//! Reconciles the catalog with the LAN pool: one node for each member.
 //!
-//! A member that is alive has the check `serfHealth`, and a server also the service `consul`. A failed
-//! member turns critical; one that has left is removed. `plan` decides without I/O, at each change of the
-//! members and every so often without one. The node's own agent keeps its metadata.
+//! An alive member has the check `serfHealth`, and a server also has the service `consul`. A failed
+//! member turns critical, and one that has left is removed. `plan` decides without I/O, whenever
+//! the members change and periodically otherwise. A node's metadata is maintained by its own agent.
 //!
-//! **Invariant**: this server's own node never goes because of what is said of it.
-//! **Invariant**: servers that are not of herald have no entry.
-//! **Invariant**: a node whose agent never was a member stays, whatever checks it has.
-//! **Invariant**: no member counts as failed or gone because the leader itself is, or just was, cut
-//! off from the pool, nor on gossip's word alone (`verify`).
-//! **Invariant**: nothing is proposed where nothing differs, and no command has more than 128
-//! operations, unless all of them belong to one node.
+//! **Invariant**: this server's own node is never removed because of gossip about it.
+//! **Invariant**: servers that are not herald get no node.
+//! **Invariant**: a node whose agent was never a member stays, whatever checks it has.
+//! **Invariant**: no member counts as failed or left because the leader itself is, or just was,
+//! partitioned from the pool, nor on gossip alone (`verify`).
+//! **Invariant**: nothing is proposed if nothing differs, and no command has more than 128
+//! operations unless they all belong to one node.
 
 mod verify;
 
@@ -34,22 +34,22 @@ use super::duty::{Duty, OPERATIONS_MAX};
 use super::members::{Members, changed};
 use super::plan;
 
-/// First pause after a failed write.
+/// Initial backoff after a failed write.
 const RETRY_MIN: Duration = Duration::from_millis(100);
-/// Shortest time between two looks, so that a pool in turmoil does not take a whole core.
+/// Minimum interval between rounds, so that a churning pool does not consume a whole core.
 const PACE: Duration = Duration::from_millis(20);
-/// When to look again after a node was removed: an agent of Consul may register itself once more
-/// while it leaves, which takes it some three seconds.
+/// Delay of the follow-up round after a node was removed. A Consul agent may re-register while it
+/// leaves, which takes it about three seconds.
 const LAST_WORD: Duration = Duration::from_secs(5);
-/// Time between two looks while no member is heard.
+/// Interval between rounds while no member is heard.
 const SILENCE: Duration = Duration::from_secs(1);
-/// Time between two looks while the absence of a member is being verified.
+/// Interval between rounds while a member's absence is being verified.
 const VERIFY: Duration = Duration::from_millis(200);
-/// Grace time for members that this server took for dead while it was cut off. Gossip looks for those
-/// every 30 s.
+/// Grace period for members that this server considered dead while it was partitioned. Gossip
+/// retries those every 30 s.
 const RETURN: Duration = Duration::from_secs(35);
 
-/// Failure to complete a round. What it has changed stays, and the next round finds the rest.
+/// A round did not complete. Its changes stay, and the next round does the rest.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
     #[error(transparent)]
@@ -67,15 +67,16 @@ pub(super) struct Reconciler<M> {
     members: M,
     reader: Reader,
     raft: Raft,
-    /// Names that were complained about.
+    /// Invalid member names that have already been logged.
     unusable: Vec<String>,
     cut_off: CutOff,
     verifier: Verifier,
-    /// Members that gossip calls absent and this leader has not confirmed as such.
+    /// Members that gossip reports as absent, but this leader has not confirmed.
     unconfirmed: HashSet<String>,
 }
 
-/// Whether this server is, or just was, cut off from the pool, so that it cannot judge members.
+/// Tracks whether this server is, or just was, partitioned from the pool, and so cannot judge
+/// members.
 #[derive(Debug, Default)]
 struct CutOff {
     is_silent: bool,
@@ -83,7 +84,7 @@ struct CutOff {
 }
 
 impl CutOff {
-    /// Notes whether the pool is silent now; returns whether the silence has just begun.
+    /// Records whether the pool is silent now. Returns whether the silence has just started.
     fn note(&mut self, is_silent: bool) -> bool {
         let now = clock::now();
         if is_silent {
@@ -101,7 +102,7 @@ impl CutOff {
 impl<M: Members> Duty for Reconciler<M> {
     async fn lead(&mut self) {
         let mut changes = self.members.members_changed();
-        // The previous leader may have known fewer members, and after a start so may this one.
+        // The previous leader may have known fewer members, and so may this one just after a start.
         let reap_from = clock::now() + self.config.interval;
         let mut retry = RETRY_MIN;
         self.verifier = Verifier::default();
@@ -152,7 +153,8 @@ impl<M: Members> Reconciler<M> {
         }
     }
 
-    /// Gives the members. Those whose absence is not confirmed have no status, which changes no node.
+    /// Returns the members. Those whose absence is unconfirmed get no status, which leaves their
+    /// nodes unchanged.
     async fn verified_members(&mut self) -> Arc<[Member]> {
         let mut members = self.members.members();
         let unconfirmed = self.verifier.unconfirmed(&members, &self.reader.catalog());
@@ -172,11 +174,12 @@ impl<M: Members> Reconciler<M> {
         members
     }
 
-    /// Proposes what differs; returns whether a node was removed.
+    /// Runs one round and proposes the differences. Returns whether a node was removed.
     async fn round(&mut self, reap: bool) -> Result<bool, RoundError> {
         let mut members = self.verified_members().await;
         let state = self.reader.catalog();
-        // One of the voters is there besides this one, or it would not lead, and would be heard.
+        // A leader with other voters is in contact with one of them, so silent gossip means a
+        // partition.
         let status = self.raft.status();
         let voters = status.servers.iter().filter(|server| server.voter);
         let is_silent = voters.count() > 1 && self.members.is_silent();
@@ -212,7 +215,8 @@ impl<M: Members> Reconciler<M> {
         Ok(!removed.is_empty())
     }
 
-    /// A refusal for one node must not hold up the others: they are then proposed one by one.
+    /// Proposes the operations in batches. A rejected batch is retried node by node, so that one
+    /// node cannot block the others.
     async fn propose(&self, operations: &[Operation]) -> Result<(), RoundError> {
         let mut refused = 0;
         let mut last = None;
@@ -236,10 +240,10 @@ impl<M: Members> Reconciler<M> {
         })
     }
 
-    /// Proposes one command. The catalog's reason if it refused it.
+    /// Proposes one command. Returns the catalog's reason if it was rejected.
     async fn write(&self, operations: &[Operation]) -> Result<Option<Refusal>, ProposeError> {
         let command = Command::new(rand::rng().random(), operations.to_vec());
-        // What this server has seen as the leader must not reach the log through its successor.
+        // This leader's observations must not reach the log through its successor.
         let context = RequestContext {
             leader_only: true,
             ..RequestContext::default()
@@ -251,7 +255,7 @@ impl<M: Members> Reconciler<M> {
     }
 }
 
-/// The nodes that `operations` remove; not those that only give their name to another one.
+/// Returns the nodes that `operations` remove, except those whose name is reused by a registration.
 fn removals(operations: &[Operation], state: &Catalog) -> Vec<Arc<NodeEntry>> {
     let registered: BTreeSet<_> = (operations.iter())
         .filter_map(|operation| match operation {
@@ -268,14 +272,14 @@ fn removals(operations: &[Operation], state: &Catalog) -> Vec<Arc<NodeEntry>> {
     removed.collect()
 }
 
-/// Takes `now` for what is `known`; the names among it that were not.
+/// Replaces `known` with `now`, and returns the names that are new.
 fn news(known: &mut Vec<String>, now: Vec<String>) -> Vec<String> {
     let before: BTreeSet<String> = std::mem::replace(known, now).into_iter().collect();
     let new = known.iter().filter(|name| !before.contains(*name));
     new.cloned().collect()
 }
 
-/// Cuts operations into commands, but never between two of one node.
+/// Splits operations into commands, never separating those of one node.
 fn batches(operations: &[Operation]) -> Vec<&[Operation]> {
     let mut batches = Vec::new();
     let mut rest = operations;
@@ -298,7 +302,7 @@ fn same_node(left: &Operation, right: &Operation) -> bool {
     node(left).is_some() && node(left) == node(right)
 }
 
-/// The node that an operation is about.
+/// Returns the node that an operation refers to.
 fn node(operation: &Operation) -> Option<&NodeName> {
     match operation {
         Operation::Register(registration) => Some(&registration.node.name),

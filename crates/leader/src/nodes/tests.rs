@@ -16,10 +16,10 @@ use super::*;
 use crate::entry;
 use crate::start;
 
-/// Longer than any test: what waits for it does not happen.
+/// Longer than any test, so timers set to it never fire.
 const NEVER: Duration = Duration::from_secs(3600);
 
-/// A pool that says what it is told to.
+/// A pool whose members the test sets.
 #[derive(Clone)]
 struct Told(Arc<Mutex<Arc<[Member]>>>, watch::Sender<u64>);
 
@@ -243,7 +243,7 @@ async fn nothing_is_proposed_where_nothing_differs() {
         .eventually(|running| running.node("c1").is_some())
         .await;
     let applied = running.reader.applied();
-    // The second member shows that the round after that was made.
+    // The second member's node proves that the previous round has run.
     let members = pool.members();
     pool.tell(&members);
     let more: Vec<_> = members.iter().cloned().chain([client("c2")]).collect();
@@ -299,16 +299,16 @@ async fn what_could_not_be_written_is_tried_again_ever_later() {
     let (writer, reader) = store::open_server();
     let metrics = Metrics::new();
     let proposer = raft::alone(writer, &metrics, &raft_tasks).await;
-    // Nobody orders commands any more.
+    // Stop Raft, so that no command can commit.
     assert!(raft_tasks.stop(Duration::from_secs(10)).await);
     let counted = Counted(pool, Arc::default());
     let looks = Arc::clone(&counted.1);
     let tasks = Tasks::new();
     let mut reconciler = Reconciler::new(config(NEVER), counted, reader, proposer);
-    // As one that has not noticed yet that it does not lead any more.
+    // Act as a server that has not yet noticed that it lost leadership.
     tasks.spawn(async move { reconciler.lead().await });
-    // Pauses of 100 ms, 200 ms, 400 ms …: eight looks, the last one after 12.7 s. The members are
-    // also read once at the start of the leadership.
+    // Backoffs of 100 ms, 200 ms, 400 ms …: eight rounds, the last after 12.7 s. The members are
+    // also read once when leadership starts.
     tokio::time::sleep(Duration::from_secs(13)).await;
     assert_eq!(looks.load(std::sync::atomic::Ordering::Relaxed), 1 + 8);
     assert!(tasks.stop(Duration::from_secs(10)).await);
@@ -350,7 +350,7 @@ async fn unknown_nodes_go_only_once_the_pool_had_time_to_know_them() {
     running.stop().await;
 }
 
-/// Copies of a catalog of Consul have the check of a member, too.
+/// Nodes copied from a Consul catalog also have `serfHealth`.
 #[tokio::test]
 async fn only_what_once_was_a_member_is_removed_from_the_catalog() {
     let pool = Told::new(&[]);

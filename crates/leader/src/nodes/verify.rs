@@ -1,8 +1,9 @@
-//! Confirms by the leader's own pings that members which gossip calls failed or gone really are.
+//! Confirms with the leader's own pings that members which gossip reports as failed or left are
+//! really gone.
 //!
-//! Such a status ends sessions and frees their locks, and gossip can be wrong about it: a server that
-//! was partitioned holds everybody for dead for up to 30 s afterwards, has missed who came back, and
-//! may spread that.
+//! Such a status invalidates sessions and releases their locks, and gossip can be wrong: after a
+//! partition, a server considers everyone dead for up to 30 s, has missed who came back, and may
+//! spread that.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -17,38 +18,39 @@ use herald_types::{Member, MemberStatus};
 
 use crate::members::Members;
 
-/// Shortest time between two pings to one member.
+/// Minimum interval between two pings to one member.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Pings in a row that a member must miss if gossip's word on it is distrusted. A network that has
+/// Consecutive pings that a member must miss if its gossip status is distrusted. A network that has
 /// just healed loses the first ones.
 const DISTRUSTED_MISSES: u32 = 5;
-/// Pings in flight. Each takes a socket.
+/// Maximum pings in flight. Each uses a socket.
 const PINGS_MAX: usize = 64;
 
-/// The pings of one leadership.
+/// The verification state of one leadership.
 #[derive(Debug, Default)]
 pub(super) struct Verifier {
-    /// Members that gossip had given up before this server led, or that have answered since.
+    /// Members that were absent in gossip before this server became leader, or that have responded
+    /// since.
     distrusted: HashSet<String>,
-    /// For each member that is being verified: its last ping, and the misses in a row.
+    /// The time of the last ping and the consecutive misses, for each member being verified.
     pings: HashMap<String, (Instant, u32)>,
 }
 
 impl Verifier {
-    /// Distrusts what gossip says of those `members` that are absent now.
+    /// Distrusts the gossip status of those `members` that are currently absent.
     pub(super) fn distrust(&mut self, members: &[Member]) {
         let absent = members.iter().filter(|member| is_absent(member));
         self.distrusted.extend(absent.map(|it| it.name.clone()));
     }
 
-    /// Lists the members whose absence would change the catalog, and is not confirmed yet.
+    /// Returns the members whose absence would change the catalog and is not confirmed yet.
     pub(super) fn unconfirmed<'a>(
         &mut self,
         members: &'a [Member],
         catalog: &Catalog,
     ) -> Vec<&'a Member> {
         let absent = members.iter().filter(|member| is_absent(member));
-        // A member that is back starts afresh.
+        // Forget members that have come back.
         let names: HashSet<_> = absent.clone().map(|it| it.name.as_str()).collect();
         self.distrusted.retain(|name| names.contains(name.as_str()));
         self.pings.retain(|name, _| names.contains(name.as_str()));
@@ -58,7 +60,7 @@ impl Verifier {
             .collect()
     }
 
-    /// Pings those of `members` that are due, the longest waiting first. Returns whether any was.
+    /// Pings the `members` that are due, least recently pinged first. Returns whether any was due.
     pub(super) async fn ping(&mut self, pool: &impl Members, members: &[&Member]) -> bool {
         let now = clock::now();
         let last = |member: &Member| self.pings.get(&member.name).map(|ping| ping.0);
@@ -80,6 +82,7 @@ impl Verifier {
         !due.is_empty()
     }
 
+    /// Returns how many consecutive pings `member` must miss before its absence is confirmed.
     fn misses_needed(&self, member: &Member, catalog: &Catalog) -> u32 {
         let Some(entry) = member.name.parse().ok().and_then(|it| catalog.node(&it)) else {
             return 0;
@@ -90,8 +93,8 @@ impl Verifier {
         } else if self.distrusted.contains(&member.name) {
             DISTRUSTED_MISSES
         } else {
-            // A leave is the member's own word. A doubted node has missed the pings of a majority of
-            // the servers, and those of the leader since.
+            // A leave comes from the member itself. A node marked unreachable has already missed
+            // the pings of a majority of the servers, and the leader's since.
             u32::from(!has_left && !entry.doubted)
         }
     }

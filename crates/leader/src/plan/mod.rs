@@ -1,7 +1,7 @@
-//! Decides what is to change in the catalog so that it says what the pool says.
+//! Computes the catalog changes that make it match the pool.
 //!
-//! The pool is right: a name belongs to the member of that name, whatever id stood there before, and
-//! an id to the member that tells it.
+//! The pool is authoritative: a name belongs to the member with that name, whatever ID it had
+//! before, and an ID belongs to the member that advertises it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -15,23 +15,23 @@ use super::{Config, entry};
 /// The changes that bring the catalog in line with the pool.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// In this order; those of one node stand together.
+    /// The operations in order. Those of one node are adjacent.
     pub(super) operations: Vec<Operation>,
-    /// Members that can have no node because of their names.
+    /// Members whose names are not valid node names.
     pub(super) unusable: Vec<String>,
 }
 
-/// How a name stands in the pool. Of two members whose names differ only by case, the one that
-/// stands further down here is the node.
+/// The state of a name in the pool. Of two members whose names differ only by case, the later
+/// variant wins.
 #[derive(Clone, Copy)]
 enum Place<'a> {
-    /// Has gone.
+    /// The member has left.
     Left,
-    /// Does not answer.
+    /// The member has failed.
     Failed,
-    /// Needs no change: it is about to leave, or of a kind that has no node.
+    /// No change is needed: the member is leaving, or of a kind that gets no node.
     Untouched,
-    /// Answers; with the id that it tells.
+    /// The member is alive, and advertises this ID.
     Alive(&'a Member, Option<NodeId>),
 }
 
@@ -46,8 +46,8 @@ impl Place<'_> {
     }
 }
 
-/// Compares `members` with `catalog`. Nodes that the pool does not know go if `member_once` says that
-/// they were members; the others were registered through the API.
+/// Compares `members` with `catalog`. A node unknown to the pool is removed if `was_member` returns
+/// true for it; the others were registered through the API.
 pub(super) fn plan(
     config: &Config,
     members: &[Member],
@@ -68,7 +68,7 @@ pub(super) fn plan(
         };
         let before = places.get(&name).map_or(0, Place::rank);
         if place.rank() >= before {
-            // An equal key in another spelling would stay.
+            // `insert` would keep the old spelling of an equal key.
             places.remove(&name);
             places.insert(name, place);
         }
@@ -88,8 +88,8 @@ pub(super) fn plan(
     plan
 }
 
-/// Classifies a member. `None` for foreign servers and for this node's name in another spelling, which
-/// the catalog ignores.
+/// Classifies a member. Returns `None` for servers that are not herald and for other spellings of
+/// this node's name, which the catalog ignores.
 fn place<'a>(config: &Config, member: &'a Member) -> Option<Place<'a>> {
     let own_name = config.node.name.as_str();
     let own = member.name == own_name;
@@ -113,8 +113,8 @@ fn place<'a>(config: &Config, member: &'a Member) -> Option<Place<'a>> {
     })
 }
 
-/// The one name for each id of members that are alive: where several tell the same, the one whose
-/// node has it already.
+/// Maps each ID of an alive member to one name. If several advertise the same ID, the one whose
+/// node already has it wins.
 fn owners(places: &BTreeMap<NodeName, Place<'_>>, catalog: &Catalog) -> HashMap<NodeId, NodeName> {
     let mut owners = HashMap::new();
     for (name, place) in places {
@@ -141,7 +141,8 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    /// Nodes whose members are no more, or do not answer: first, since DNS still answers them.
+    /// Plans the changes for members that failed or left. These come first, since DNS still returns
+    /// them.
     fn lost(&self, member_once: &dyn Fn(&NodeName) -> bool, operations: &mut Vec<Operation>) {
         for (name, place) in &self.places {
             let entry = self.catalog.node(name);
@@ -168,8 +169,8 @@ impl Planner<'_> {
         operations.extend(unknown.map(|entry| gone(entry)));
     }
 
-    /// Nodes of members that are alive. Renamed nodes come first, so that the old name is free for its
-    /// new owner.
+    /// Plans the changes for alive members. Renames come first, so that the old name is free for
+    /// its new owner.
     fn found(&self, operations: &mut Vec<Operation>) {
         let mut in_place = Vec::new();
         for (name, place) in &self.places {
@@ -191,7 +192,7 @@ impl Planner<'_> {
         }
     }
 
-    /// Adds a node, or gives the one with this id its new name.
+    /// Adds a node, or renames the node that has this ID.
     fn add(&self, name: &NodeName, member: &Member, id: Option<NodeId>) -> Operation {
         Operation::from(Registration {
             node: self.node(name, member, id),
@@ -201,7 +202,7 @@ impl Planner<'_> {
         })
     }
 
-    /// Brings a node in line that is there.
+    /// Updates an existing node.
     fn keep(
         &self,
         entry: &NodeEntry,
@@ -225,7 +226,7 @@ impl Planner<'_> {
         }
         let service = wanted.filter(|wanted| stored != Some(wanted));
         let node = self.node(name, member, id);
-        // As long as its agent has not spoken, the pool knows best where a node is.
+        // Until the node's agent has registered it, the pool has the best address.
         let moved =
             is_bare(entry) && entry.node.id == node.id && entry.node.address != node.address;
         if moved || service.is_some() || !has_check(entry, &self.alive) {
@@ -238,16 +239,16 @@ impl Planner<'_> {
         }
     }
 
-    /// Gives a node to another machine, which has its name now. What ran on the old one stays until
-    /// the agent of the new one says what runs there: it may have been told to run the same.
+    /// Reassigns a node to the machine that now has its name. The old services stay until the new
+    /// agent registers its own, which may be the same.
     fn take_over(
         &self,
         entry: &NodeEntry,
         member: &Member,
         id: Option<NodeId>,
     ) -> impl Iterator<Item = Operation> {
-        // The catalog takes a name from its node only if that is dead. It is: the pool has one
-        // member of that name, which is not it.
+        // The catalog reassigns a name only from a dead node. This one is dead: the pool's only
+        // member with that name is another machine.
         let dead = (!has_check(entry, &self.failed)).then(|| with_check(entry, &self.failed));
         let taken = Operation::from(Registration {
             node: self.node(&entry.node.name, member, id),
@@ -258,8 +259,8 @@ impl Planner<'_> {
         dead.into_iter().chain([taken])
     }
 
-    /// Whether `entry` was made while another name still had this id, which is free now: the node
-    /// with that id is to get this name, with all that runs on it.
+    /// Returns whether `entry` was created while another name still had this ID. The node with that
+    /// ID is now to get this name, along with its services.
     fn is_placeholder(&self, entry: &NodeEntry, id: Option<NodeId>) -> bool {
         let other = id.and_then(|id| self.catalog.node_by_id(id));
         let mut instances = entry.instances();
@@ -268,7 +269,7 @@ impl Planner<'_> {
             && instances.all(|instance| entry::is_servers_service(&instance.service))
     }
 
-    /// Whether a member that is alive takes this node's id to another name.
+    /// Returns whether an alive member now uses this node's ID under another name.
     fn is_renamed(&self, entry: &NodeEntry) -> bool {
         let owner = entry.node.id.and_then(|id| self.owners.get(&id));
         owner.is_some_and(|owner| {
@@ -288,14 +289,14 @@ impl Planner<'_> {
     }
 }
 
-/// Whether `entry` belongs to another machine than the one with this `id`. A node without an id
-/// belongs to any agent of that name, which gives it one.
+/// Returns whether `entry` belongs to a different machine than the one with this `id`. A node
+/// without an ID belongs to any agent of that name, which then sets one.
 fn is_taken_over(entry: &NodeEntry, id: Option<NodeId>) -> bool {
     entry.node.id.is_some() && id.is_some() && entry.node.id != id
 }
 
-/// Whether the leader made this node: an agent adds addresses and metadata to its own, and external
-/// nodes have no ids.
+/// Returns whether the leader created this node. An agent adds addresses and metadata to its own
+/// node, and external nodes have no ID.
 fn is_bare(entry: &NodeEntry) -> bool {
     let node = &entry.node;
     node.id.is_some() && node.tagged_addresses.is_empty() && node.meta.is_empty()
@@ -310,8 +311,8 @@ fn has_check(entry: &NodeEntry, check: &Check) -> bool {
     stored.is_some_and(|stored| stored.check == *check)
 }
 
-/// Sets a check on a node that is there. Without the node's id: should the node have gone or been
-/// renamed in the meantime, this must not rename another.
+/// Sets a check on an existing node. Omits the node ID, so that it cannot rename another node if
+/// this one was removed or renamed meanwhile.
 fn with_check(entry: &NodeEntry, check: &Check) -> Operation {
     Operation::from(Registration {
         node: Node::new(entry.node.name.clone(), entry.node.address.clone()),

@@ -1,4 +1,4 @@
-//! What members become in the catalog, applied to a real one.
+//! Tests of the reconciliation plan, applied to a real catalog.
 //!
 //! Long, since each rule is shown with the members before and after it, and all share one leader.
 
@@ -9,7 +9,7 @@ use herald_types::{Address, Index, Meta, Status};
 
 use super::*;
 
-/// An id by its last two digits.
+/// Returns a node ID that ends in the two digits of `number`.
 fn id(number: u8) -> NodeId {
     let text = format!("00000000-0000-0000-0000-0000000000{number:02}");
     text.parse().unwrap()
@@ -24,7 +24,7 @@ fn member(name: &str, number: u8, server: bool) -> Member {
         tls: false,
         commands: 3,
     });
-    // The name of a member need not be one that a node can have.
+    // A member name need not be a valid node name.
     let agent = Agent {
         node: "any".parse().unwrap(),
         id: id(number),
@@ -99,7 +99,7 @@ impl Leader {
         plan(&self.config, members, &self.reader.catalog(), &|_| reap)
     }
 
-    /// Does what the plan says, and sees that nothing is left to do then.
+    /// Applies the plan, and asserts that a second plan is empty.
     fn follow(&mut self, members: &[Member]) {
         let operations = self.plan(members, true).operations;
         self.apply(operations);
@@ -128,14 +128,14 @@ impl Leader {
             .collect()
     }
 
-    /// Status and output of a node's `serfHealth`.
+    /// Returns the status and output of a node's `serfHealth`.
     fn health(&self, name: &str) -> Option<(Status, String)> {
         let entry = self.entry(name)?;
         let stored = entry.check(&"serfHealth".parse().unwrap())?;
         Some((stored.check.status, stored.check.output.to_string()))
     }
 
-    /// Registers a service without checks, as an agent does for itself.
+    /// Registers a service without checks, as the node's agent would.
     fn run(&mut self, name: &str, service: &str) {
         let node = (*self.entry(name).unwrap().node).clone();
         let service = Service {
@@ -181,7 +181,7 @@ fn members_that_are_alive_have_nodes_with_their_health() {
     for name in ["s1", "c1"] {
         assert_eq!(leader.health(name), Some((Status::Passing, ALIVE.into())));
     }
-    // This server's own node is what it says itself.
+    // The leader's own node comes from its configuration.
     assert_eq!(*leader.entry("s1").unwrap().node, leader.config.node);
 }
 
@@ -214,7 +214,7 @@ fn a_server_that_says_something_else_has_its_service_changed() {
     leader.follow(&[server("s1", 1), with(server("s2", 2), "port", "8400")]);
     let entry = leader.entry("s2").unwrap();
     assert_eq!(entry.instances().next().unwrap().service.port, 8400);
-    // It is no server any more.
+    // The member is no longer a server.
     leader.run("s2", "web");
     leader.follow(&[server("s1", 1), client("s2", 2)]);
     assert_eq!(leader.runs("s2"), ["web"]);
@@ -265,7 +265,7 @@ fn a_node_moves_with_its_member_until_its_agent_has_spoken() {
     leader.follow(&at(2));
     assert_eq!(address(&leader), Address::from_text("10.0.9.2"));
     assert_eq!(leader.runs("c1"), ["web"]);
-    // What somebody registered under an address of his own stays there.
+    // An explicitly registered address is preserved.
     let named = Node {
         id: Some(id(2)),
         tagged_addresses: [("lan".into(), Address::from_text("192.0.2.7"))].into(),
@@ -359,7 +359,7 @@ fn nodes_that_nobody_knows_any_more_go_if_they_were_members() {
         service: None,
         checks: Vec::new(),
     })]);
-    // Not before the pool can know its members.
+    // Nothing is reaped before the pool can know its members.
     assert_eq!(leader.plan(&[server("s1", 1)], false).operations, []);
     leader.follow(&[server("s1", 1)]);
     assert_eq!(leader.names(), ["outside", "s1"]);
@@ -413,7 +413,7 @@ fn a_rebuilt_machine_takes_over_the_node_of_its_name_at_once() {
             (Some(id(3)), &Address::from_text("10.0.0.3"))
         );
         assert_eq!(leader.health("c1"), Some((Status::Passing, ALIVE.into())));
-        // What ran there does not vanish before the new agent has spoken.
+        // The old services stay until the new agent registers its own.
         assert_eq!(leader.runs("c1"), ["web"]);
     }
 }

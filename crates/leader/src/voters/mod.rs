@@ -1,11 +1,12 @@
-//! Makes the servers of the cluster those that gossip shows, on the server that leads.
+//! Autopilot: on the leader, keeps the Raft membership in line with the servers in gossip.
 //!
-//! `plan` decides, without I/O; `records` is what the leader finds out for it. One change at a time.
-//! A new server learns first, and votes once it has kept up, where its vote raises the number of
-//! failures that the cluster survives. A server that has left goes, and a dead one where that lowers
-//! the majority needed; so a restart never costs a vote in a cluster of three or five without a spare.
+//! `plan` decides without I/O; `records` holds the leader's own observations. Changes are made one
+//! at a time. A new server starts as a learner, and is promoted once it has kept up and its vote
+//! raises the cluster's fault tolerance. A server that has left is removed, and a dead one if that
+//! lowers the quorum. So a restart never costs a vote in a cluster of three or five without a
+//! spare.
 //!
-//! **Invariant**: servers that are not of herald, or of another datacenter, are never touched.
+//! **Invariant**: servers that are not herald, or belong to another datacenter, are never touched.
 
 mod plan;
 mod records;
@@ -24,19 +25,19 @@ use super::duty::Duty;
 use super::members::changed;
 use super::{Members, OwnServer};
 
-/// Time between two looks while time alone may bring a decision.
+/// Interval between evaluations while the passing of time may change the decision.
 const LOOK_SOON: Duration = Duration::from_millis(500);
-/// Time between two looks otherwise.
+/// Interval between evaluations otherwise.
 const LOOK: Duration = Duration::from_secs(10);
-/// Shortest time between two changes.
+/// Minimum interval between two changes.
 const PACE: Duration = Duration::from_millis(100);
-/// Longest pause after a change that failed; the first is [`PACE`].
+/// Maximum backoff after a failed change. The backoff starts at [`PACE`].
 const RETRY_MAX: Duration = Duration::from_secs(5);
-/// Longest wait for a change to be committed.
+/// Timeout for committing a change.
 const CHANGE: Duration = Duration::from_secs(10);
-/// Refusals that are logged in a minute: any member can make up many names.
+/// Maximum rejections logged per minute, since any member can invent many names.
 const REFUSALS_MAX: usize = 10;
-/// Time after which a refusal that still holds is logged again.
+/// Interval at which a rejection that still applies is logged again.
 const REMIND: Duration = Duration::from_secs(600);
 
 /// The duty that adds, promotes and removes servers.
@@ -95,16 +96,16 @@ impl<M: Members> Duty for Voters<M> {
     }
 }
 
-/// Refusals that were logged, so that each is logged now and then only.
+/// Rate-limits the logging of rejected membership changes.
 #[derive(Debug, Default)]
 struct Refusals {
     told: BTreeMap<String, Instant>,
-    /// When the first of the last minute was logged, and how many there were since.
+    /// The start of the current one-minute window, and the number of rejections in it.
     logged: Option<(Instant, usize)>,
 }
 
 impl Refusals {
-    /// Logs what is new. How many that were.
+    /// Logs the rejections that are new, and returns how many were logged.
     fn log(&mut self, refused: Vec<String>, now: Instant) -> usize {
         self.told.retain(|_, told| now < *told + REMIND);
         let before = self.told.len();
@@ -126,7 +127,7 @@ impl Refusals {
         self.told.len() - before
     }
 
-    /// The number of this refusal in its minute.
+    /// Counts a rejection, and returns its number within the current minute.
     fn count(&mut self, now: Instant) -> usize {
         let minute = Duration::from_secs(60);
         let recent = self.logged.filter(|(from, _)| now < *from + minute);
@@ -136,7 +137,7 @@ impl Refusals {
     }
 }
 
-/// Whether it was committed in time.
+/// Applies a membership change. Returns whether it was committed in time.
 async fn carry_out(raft: &Raft, change: Change, why: &str) -> bool {
     match tokio::time::timeout(CHANGE, raft.change(change)).await {
         Ok(Ok(())) => {

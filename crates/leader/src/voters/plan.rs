@@ -1,12 +1,12 @@
-//! Decides the next change of the servers, without I/O: from the members of the pool, the servers of
-//! the cluster, and what the leader has found out about them itself.
+//! Decides the next membership change, without I/O, from the pool's members, the cluster's servers
+//! and the leader's own observations.
 //!
-//! **Invariant**: gossip alone neither moves a voter nor takes its vote. A move needs the proof of the
-//! server that is called there; a removal, that the leader has missed the server itself, or that the
-//! server confirms its leave.
-//! **Invariant**: no removal leaves the voters that are alive without a majority, and dead voters are
-//! never removed below `min_quorum`, which is 3 at least, unless a server leaves that the others could
-//! not do without.
+//! **Invariant**: gossip alone neither moves a voter nor removes it. A move requires proof of
+//! identity from the server at the new address. A removal requires that the leader itself has lost
+//! contact with the server, or that the server confirms its leave.
+//! **Invariant**: no removal leaves the alive voters without a majority. Dead voters are never
+//! removed below `min_quorum`, which is at least 3, unless a server leaves that the others need for
+//! a majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,52 +20,53 @@ use herald_types::{Member, MemberStatus};
 use super::super::OwnServer;
 use crate::members::{GossipServer, other_servers};
 
-/// Calls without an answer after which people are told: by then a server that starts has started.
+/// Unanswered probes before a warning is logged. By then a starting server has started.
 const CALLS_IN_VAIN: u32 = 5;
-/// Silence after which a server that gossip misses too is dead. A restart is mostly over by then.
+/// Time without contact after which a server that is also absent in gossip is dead. Most restarts
+/// take less.
 pub(super) const DEAD_AFTER: Duration = Duration::from_secs(5);
-/// Silence after which a server without a vote loses its place. It enters again when it answers.
+/// Time without contact after which a learner is removed. It is added again once it responds.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
 /// The leader's observations of one server of the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Record {
-    /// Time since it last answered; zero while it does.
+    /// Time since the server last responded. Zero while it responds.
     pub(super) silent: Duration,
-    /// For how long it has been close behind the leader.
+    /// How long the server has been caught up with the leader.
     pub(super) close: Duration,
 }
 
-/// A server at an address, as gossip or the log has it.
+/// A server ID and an address, from gossip or the log.
 pub(super) type Place = (ServerId, SocketAddr);
 
-/// The result of the calls to a place.
+/// The result of probing an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    /// The server that answers there.
+    /// The identity of the server that responded.
     Identity(Identity),
-    /// So many calls had no answer.
+    /// This many consecutive probes went unanswered.
     Silence(u32),
 }
 
-/// What came of the calls to each place, where that still holds.
+/// The probe results that are still valid, by endpoint.
 pub(super) type Calls = BTreeMap<Place, Answer>;
 
 /// The next steps of the leader.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Plan {
-    /// The next change, and why.
+    /// The next change, and its reason.
     pub(super) change: Option<(Change, String)>,
-    /// What is not done though gossip asks for it, and why.
+    /// Explanations for changes that gossip calls for but that are rejected.
     pub(super) refused: Vec<String>,
-    /// The places to call before more can be decided.
+    /// The endpoints to probe before more can be decided.
     pub(super) calls: BTreeSet<Place>,
-    /// Whether time alone will bring another decision.
+    /// Whether the passing of time alone may change the decision.
     pub(super) soon: bool,
 }
 
 fn seen(own: &OwnServer, members: &[Member]) -> Vec<GossipServer> {
-    // This server knows better than any gossip that it is there, and where.
+    // The local server's own configuration overrides whatever gossip says about it.
     let others = other_servers(own, members);
     let own = GossipServer {
         id: own.id,
@@ -94,6 +95,7 @@ pub(super) fn plan(
         calls,
     };
     let mut plan = Plan::default();
+    // At most one change per round; the order is the priority.
     let change = planner
         .moved(&mut plan)
         .or_else(|| planner.left(&mut plan))
@@ -125,7 +127,7 @@ impl Planner<'_> {
         record.map_or(Duration::ZERO, |record| record.silent)
     }
 
-    /// Whether the leader misses the server as gossip does.
+    /// Returns whether the server is absent both for the leader and in gossip.
     fn is_dead(&self, server: &Server) -> bool {
         let is_there = |seen: &GossipServer| {
             seen.id == server.id
@@ -138,7 +140,7 @@ impl Planner<'_> {
         self.servers.iter().filter(|server| server.voter)
     }
 
-    /// Gives the server that answers at a place, or plans a call to it.
+    /// Returns the identity of the server at an endpoint, or schedules a probe of it.
     fn call(&self, place: Place, plan: &mut Plan) -> Option<&Identity> {
         let called = self.calls.get(&place);
         if called.is_none() {
@@ -151,7 +153,7 @@ impl Planner<'_> {
         None
     }
 
-    /// A server that has another address or name now.
+    /// Updates a server whose address or name has changed.
     fn moved(&self, plan: &mut Plan) -> Decision {
         for server in self.servers {
             let id = server.id;
@@ -168,7 +170,7 @@ impl Planner<'_> {
                     };
                     let proven =
                         identity.standing == ClusterRelation::Proven && identity.peer == seen.peer;
-                    // One that never got anything of the log has nothing to prove it with.
+                    // A learner that never received any of the log cannot prove its identity.
                     let free = identity.standing == ClusterRelation::Free && !server.voter;
                     if !(proven || free) {
                         plan.refused.push(format!(
@@ -187,7 +189,7 @@ impl Planner<'_> {
         None
     }
 
-    /// A server that has left. One that still answers has to confirm it.
+    /// Removes a server that has left. If it still responds, it must confirm the leave.
     fn left(&self, plan: &mut Plan) -> Decision {
         for server in self.servers {
             let of = |status: MemberStatus| {
@@ -209,7 +211,7 @@ impl Planner<'_> {
             }
             let mut gone = BTreeSet::from([server.id]);
             if server.voter && !self.majority_without(&gone) && self.own.autopilot.removes_dead {
-                // Its vote still counts: with it the others can decide to go on without the dead, too.
+                // Its vote still counts, so use it to remove the dead voters in the same change.
                 gone.extend(self.voters().filter(|it| self.is_dead(it)).map(|it| it.id));
             }
             if server.voter && !self.majority_without(&gone) {
@@ -234,8 +236,8 @@ impl Planner<'_> {
         alive.count() > voters.len() / 2
     }
 
-    /// Dead voters, where fewer voters need a smaller majority: one of an even number, two of an odd
-    /// one. Otherwise a dead voter costs nothing, and helps as soon as it returns.
+    /// Removes dead voters if that lowers the quorum: one from an even number, two from an odd one.
+    /// Otherwise a dead voter costs nothing, and helps as soon as it returns.
     fn dead(&self, plan: &mut Plan) -> Decision {
         let count = self.voters().count();
         let mut dead: Vec<_> = self.voters().filter(|it| self.is_dead(it)).collect();
@@ -246,7 +248,7 @@ impl Planner<'_> {
         if !rules.removes_dead || dead.len() < surplus || count < rules.voters_min + surplus {
             return None;
         }
-        // First those whose machine was replaced, then those that were lost first.
+        // Prefer servers whose machine was replaced, then those silent the longest.
         dead.sort_by_key(|it| (!self.is_replaced(it), std::cmp::Reverse(self.silent(it.id))));
         dead.truncate(surplus);
         let names = dead.iter().map(|it| self.name(it)).join(" and ");
@@ -259,7 +261,7 @@ impl Planner<'_> {
         Some((Change::Remove(ids.collect()), text))
     }
 
-    /// What the log calls a dead server: its name may be that of a living one.
+    /// Returns a dead server's name for log messages. An alive server may now have the same name.
     fn name(&self, server: &Server) -> String {
         let name = &server.peer.name;
         if self.is_replaced(server) {
@@ -269,13 +271,13 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether another machine has the server's name.
+    /// Returns whether another machine has the server's name.
     fn is_replaced(&self, server: &Server) -> bool {
         let mut alive = self.alive();
         alive.any(|seen| seen.id != server.id && same_name(&seen.peer, &server.peer))
     }
 
-    /// A server without a vote that does not answer: its place is for others.
+    /// Removes a learner that does not respond, to make way for others.
     fn forgotten(&self) -> Decision {
         let mut learners = self.servers.iter().filter(|server| !server.voter);
         let server = learners.find(|it| self.silent(it.id) >= FORGOTTEN_AFTER)?;
@@ -284,7 +286,8 @@ impl Planner<'_> {
         Some((Change::Remove([server.id].into()), text))
     }
 
-    /// A server that is in the pool, but not in the cluster, and answers where it is said to be.
+    /// Adds a server that is in the pool but not in the cluster, once it responds at its advertised
+    /// address.
     fn added(&self, plan: &mut Plan) -> Decision {
         for seen in self.alive() {
             if self.servers.iter().any(|server| server.id == seen.id) {
@@ -337,8 +340,8 @@ impl Planner<'_> {
         None
     }
 
-    /// Learners that have kept up, where their votes raise the number of failures survived: one if
-    /// the voters alive are even in number, else two together.
+    /// Promotes stable learners if that raises the fault tolerance: one if the number of alive
+    /// voters is even, otherwise two together.
     fn promoted(&self, plan: &mut Plan) -> Decision {
         let may_vote = |server: &&Server| {
             let mut alive = self.alive();

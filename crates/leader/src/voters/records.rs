@@ -1,5 +1,5 @@
-//! The leader's records of other servers: how long each is silent or close behind, and which server
-//! answers at an address from gossip.
+//! The leader's observations of other servers: how long each has been silent or caught up, and
+//! which server responds at an address from gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,29 +13,30 @@ use herald_types::Index;
 
 use super::plan::{Answer, Calls, Place, Record};
 
-/// Entries that a learner may lack when it gets a vote.
+/// Maximum log entries that a learner may lag behind to count as caught up.
 const LAG_MAX: u64 = 1_000;
-/// Longest wait for an answer to a call.
+/// Timeout of a probe.
 const ANSWER: Duration = Duration::from_secs(3);
-/// Calls at the same time. Silent addresses must not hold up the others for long.
+/// Maximum concurrent probes. Silent addresses must not delay the others for long.
 const CALLS_MAX: usize = 16;
-/// Places that are remembered; the others are called anew.
+/// Maximum endpoints tracked. Evicted ones are probed again.
 const PLACES_MAX: usize = 1_024;
-/// How long an answer holds.
+/// How long a response stays valid.
 const FRESH: Duration = Duration::from_secs(2);
-/// First and longest pause before a place without an answer is called again.
+/// Initial and maximum backoff before a silent endpoint is probed again.
 const RETRY: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(30)];
 
-/// Since when each server is as it is, as far as this leader knows.
+/// Tracks since when each server has been in its current state, as seen by this leader.
 #[derive(Debug, Default)]
 pub(super) struct History {
-    /// When it first was in the cluster of this leader.
+    /// When this leader first saw each server in the cluster.
     known: BTreeMap<ServerId, Instant>,
     close: BTreeMap<ServerId, Instant>,
 }
 
 impl History {
-    /// Takes in how each server of the cluster has answered by now.
+    /// Updates the history from the current Raft contacts, and returns an observation for each
+    /// server.
     pub(super) fn update(
         &mut self,
         servers: impl Iterator<Item = ServerId>,
@@ -56,7 +57,7 @@ impl History {
                 self.close.remove(&id);
             }
             let close = is_close.then(|| *self.close.entry(id).or_insert(now));
-            // What was before this server led, it does not know.
+            // This leader knows nothing about the time before it took over.
             let led = now.saturating_duration_since(since);
             let silent = contact.and_then(|contact| contact.silent).unwrap_or(led);
             let record = Record {
@@ -73,16 +74,16 @@ impl History {
     }
 }
 
-/// The result of one call.
+/// The cached result of a probe.
 #[derive(Debug)]
 struct Call {
     answer: Answer,
-    /// The answer holds until then.
+    /// When the result expires.
     until: Instant,
 }
 
 impl Call {
-    /// The number of calls since the last answer.
+    /// Returns the number of unanswered probes since the last response.
     fn in_vain(&self) -> u32 {
         match self.answer {
             Answer::Identity(_) => 0,
@@ -91,12 +92,12 @@ impl Call {
     }
 }
 
-/// Places that were called.
+/// Probes endpoints for their identity, and caches the results.
 #[derive(Debug, Default)]
 pub(super) struct CallHistory(BTreeMap<Place, Call>);
 
 impl CallHistory {
-    /// Answers that still hold.
+    /// Returns the results that have not expired.
     pub(super) fn answers(&self, now: Instant) -> Calls {
         let fresh = self.0.iter().filter(|(_, call)| now < call.until);
         fresh
@@ -104,7 +105,7 @@ impl CallHistory {
             .collect()
     }
 
-    /// Calls some of these places: first those that were never called in vain.
+    /// Probes a bounded number of these endpoints, those with the fewest failures first.
     pub(super) async fn call(&mut self, raft: &Raft, places: BTreeSet<Place>) {
         let mut places: Vec<_> = places.into_iter().collect();
         places.sort_by_cached_key(|place| {
@@ -167,7 +168,7 @@ mod tests {
         assert_eq!(close(contact(Some(4_000), Some(0)), 5_001, 1), 0);
         assert_eq!(close(contact(Some(5_000), Some(0)), 5_001, 2), 0);
         assert_eq!(close(contact(Some(5_000), Some(0)), 5_001, 9), 7);
-        // Silence begins it anew, and so does a lag.
+        // Both silence and lag reset the time.
         assert_eq!(close(contact(Some(5_000), Some(1)), 5_001, 10), 0);
         assert_eq!(close(contact(Some(5_000), Some(0)), 5_001, 11), 0);
         assert_eq!(close(contact(Some(5_000), Some(0)), 9_001, 12), 0);

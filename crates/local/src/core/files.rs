@@ -1,11 +1,12 @@
-//! Brings the services and checks of this node in line with what configuration files define.
+//! Reconciles this node's services and checks with the configuration files.
 //!
-//! What comes from files is remembered as such, so that the next set of files replaces it and
-//! nothing else: what was registered over HTTP stays, and what was registered over HTTP in place of
-//! something from a file belongs to HTTP from then on.
+//! Entries from files are tracked, so that a reload replaces only those. HTTP registrations are
+//! retained, and an entry from a file that is overwritten over HTTP counts as an HTTP registration
+//! from then on.
 //!
-//! **Invariant**: a set of files is taken whole or not at all.
-//! **Invariant**: what is defined as it was before is not touched: its checks keep status, output
+//! **Invariant**: a set of files is applied in full or not at all.
+//!
+//! **Invariant**: an unchanged definition is left alone, so its checks keep their status, output
 //! and schedule.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,19 +22,19 @@ use super::super::files::{FileDefinitions, FilesError, Placed};
 use super::ids::{FileIds, Move};
 use super::{Core, Limits, lines};
 
-/// Which entries the files in force have defined.
+/// The entries that the current configuration files define.
 #[derive(Debug, Default)]
 pub(super) struct FromFiles {
-    /// Services as the files define them, whatever tags they have taken on since.
+    /// Services as the files define them, without any tags adopted since.
     services: BTreeMap<ServiceId, Arc<Service>>,
-    /// Checks that stand below their service in the files.
+    /// Checks that are nested in a service definition.
     own_checks: BTreeSet<CheckId>,
-    /// Checks that stand by themselves.
+    /// Standalone checks.
     checks: BTreeSet<CheckId>,
 }
 
 impl FromFiles {
-    /// A service with these checks is registered over HTTP.
+    /// Forgets a service and its checks because they were registered over HTTP.
     pub(super) fn forget<'a>(
         &mut self,
         service: &ServiceId,
@@ -43,13 +44,13 @@ impl FromFiles {
         checks.for_each(|id| self.forget_check(id));
     }
 
-    /// A check is registered over HTTP.
+    /// Forgets a check because it was registered over HTTP.
     pub(super) fn forget_check(&mut self, id: &CheckId) {
         self.own_checks.remove(id);
         self.checks.remove(id);
     }
 
-    /// A check goes on under another id.
+    /// Records that a check moved to another ID.
     pub(super) fn move_check(&mut self, from: &CheckId, to: &CheckId) {
         for ids in [&mut self.own_checks, &mut self.checks] {
             if ids.remove(from) {
@@ -58,18 +59,17 @@ impl FromFiles {
         }
     }
 
-    /// Whether the files in force define this service.
+    /// Returns whether the current files define this service.
     pub(super) fn defines_service(&self, id: &ServiceId) -> bool {
         self.services.contains_key(id)
     }
 
-    /// Whether the files in force define this check.
+    /// Returns whether the current files define this check.
     pub(super) fn defines_check(&self, id: &CheckId) -> bool {
         self.own_checks.contains(id) || self.checks.contains(id)
     }
 
-    /// The type that is shown: none for checks that stand by themselves in files, as Consul
-    /// has it.
+    /// Returns the check type to report. As in Consul, standalone checks from files have none.
     pub(super) fn type_of(&self, id: &CheckId, definition: &CheckDefinition) -> CheckType {
         if self.checks.contains(id) {
             CheckType::Unknown
@@ -81,17 +81,17 @@ impl FromFiles {
 
 type Checks = BTreeMap<CheckId, CheckDefinition>;
 
-/// A set of files that has passed every check.
+/// A validated set of files, ready to apply.
 #[derive(Debug, Default)]
 struct Plan {
     services: BTreeMap<ServiceId, (Arc<Service>, Checks)>,
     checks: Checks,
-    /// Checks in place that go on under another id.
+    /// Existing checks that move to another ID.
     moves: Vec<Move>,
 }
 
 impl Plan {
-    /// Ids of all checks, with repetitions.
+    /// Iterates over the IDs of all checks, possibly with duplicates.
     fn check_ids(&self) -> impl Iterator<Item = &CheckId> {
         let own = self.services.values().flat_map(|(_, checks)| checks.keys());
         own.chain(self.checks.keys())
@@ -99,14 +99,15 @@ impl Plan {
 }
 
 impl Core {
-    /// Registers what `definitions` has and removes what only the files before had. From now on
-    /// `limits` hold.
+    /// Registers `definitions` and removes what only the previous files defined. `limits` apply
+    /// from now on.
     pub(crate) fn load(
         &mut self,
         now: Instant,
         definitions: &FileDefinitions,
         limits: Limits,
     ) -> Result<(), FilesError> {
+        // Validate against the new limits, and restore the old ones on failure.
         let before = std::mem::replace(&mut self.limits, limits);
         let plan = match self.plan(definitions) {
             Ok(plan) => plan,
@@ -123,7 +124,7 @@ impl Core {
         Ok(())
     }
 
-    /// Whether checks from files may start programs. The one place that decides it.
+    /// Returns whether checks from files may run programs. This is the only place that decides it.
     fn allows_programs_of_files(&self) -> bool {
         self.limits.enable_script_checks || self.limits.enable_local_script_checks
     }
@@ -133,7 +134,7 @@ impl Core {
         for Placed { place, definition } in &definitions.services {
             let (service, checks) = refuse(place, self.place_service(definition))?;
             let id = service.id.clone();
-            // Taken out first, so that the spelling of the last one stays.
+            // Remove first, or the map would keep the earlier spelling of the ID.
             if plan.services.remove(&id).is_some() {
                 tracing::warn!(service = %id, "{place}: this service is defined more than once, the last definition counts");
             }
@@ -149,7 +150,7 @@ impl Core {
         Ok(plan)
     }
 
-    /// Gives each check of the files an id of its own, and puts those that stand `alone` in place.
+    /// Assigns a unique ID to each check of the files, and adds the standalone checks to the plan.
     fn give_ids(
         &self,
         plan: &mut Plan,
@@ -180,7 +181,7 @@ impl Core {
             }
             plan.checks.insert(id, check);
         }
-        // Of the checks of these files only those move that get back the id that they ask for.
+        // A check from the files only moves if that returns the ID that it asked for.
         let moves = |other: &Move| {
             let local = self.state.check(&other.from);
             let returns =
@@ -244,7 +245,7 @@ impl Core {
         Ok(())
     }
 
-    /// Whether a service is there and comes from HTTP.
+    /// Returns whether a service exists and was registered over HTTP.
     fn is_over_http(&self, id: &ServiceId) -> bool {
         self.state.service(id).is_some() && !self.files.services.contains_key(id)
     }
@@ -281,8 +282,8 @@ impl Core {
             self.move_check(now, other);
         }
         let defined: BTreeSet<CheckId> = plan.check_ids().cloned().collect();
-        // What an id said before a restart may be another service's where several ask for it, but not
-        // while the check that said it waits for its service.
+        // If several services ask for an ID, the state saved under it may be another service's, so
+        // discard it, unless the check that saved it is still waiting for its service.
         let own = plan
             .services
             .values()
@@ -307,14 +308,14 @@ impl Core {
             checks: plan.checks.keys().cloned().collect(),
         };
         let before = std::mem::replace(&mut self.files, files);
-        // Perhaps they were registered over HTTP until now.
+        // They may have been registered over HTTP until now, and must then leave the journal.
         plan.services.keys().for_each(|id| self.keeping.service(id));
         for id in &defined {
             self.keeping.check(id);
         }
         for id in before.services.keys() {
             if !plan.services.contains_key(id) {
-                // Unknown means that it was deregistered over HTTP in the meantime.
+                // An error means that it has already been deregistered over HTTP.
                 drop(self.deregister_service(id));
             }
         }
@@ -335,17 +336,18 @@ impl Core {
         }
     }
 
-    /// Puts a service and its checks in their place; one that the files define as before, and that
-    /// is still there, only gets what it lacks.
+    /// Adds a service and its checks. If the service exists and its definition is unchanged, only
+    /// missing or changed checks are added.
     fn put_service(&mut self, now: Instant, service: Arc<Service>, checks: Checks, same: bool) {
         let id = service.id.clone();
         let service = match self.state.service(&id) {
-            // Perhaps with tags that others have set.
+            // Retain the current service, which may have adopted tags from the catalog.
             Some(present) if same => Arc::clone(present),
             present => {
                 lines::registered(present.map(Arc::as_ref), &service);
                 self.state.services.insert(id.clone(), Arc::clone(&service));
-                // Kept ones too: the catalog may have lost the service, and its checks with it.
+                // Sync retained checks too: the catalog may have lost the service, and its checks
+                // with it.
                 for kept in self.state.checks_of(&id) {
                     self.mark_check(kept);
                 }
@@ -358,7 +360,7 @@ impl Core {
         }
     }
 
-    /// Puts a check in its place unless it is there already, just so.
+    /// Adds or replaces a check, unless an identical one exists.
     fn put_defined(
         &mut self,
         now: Instant,
@@ -377,7 +379,7 @@ impl Core {
         }
     }
 
-    /// Gives every check the new limit of its output.
+    /// Applies the new output size limit to every check.
     fn limit_outputs(&mut self, now: Instant) {
         let octets_max = self.limits.output_octets_max;
         let limits: Vec<_> = self

@@ -1,13 +1,13 @@
-//! Lines of the log about the services and checks of this node.
+//! Log messages about this node's services and checks.
 
 use herald_health::Report;
 use herald_types::excerpt::head;
 use herald_types::{CheckId, Service, Status, is_dns_label};
 
-/// Most bytes of a check's output in one line of the log.
+/// Maximum bytes of a check's output in a log line.
 const LOGGED_OUTPUT_BYTES_MAX: usize = 512;
 
-/// `service` has taken the place of `before`, whether by a request or by a file.
+/// Logs that `service` was registered, by request or by file, replacing `before`.
 pub(super) fn registered(before: Option<&Service>, service: &Service) {
     let (id, name) = (&service.id, service.name.as_str());
     if before.is_none() {
@@ -30,7 +30,7 @@ pub(super) fn registered(before: Option<&Service>, service: &Service) {
     }
 }
 
-/// A check has another status, or is critical from its first result on.
+/// Logs that a check changed status, or that its first result is critical.
 pub(super) fn turned(id: &CheckId, report: &Report) {
     let output = head(report.output.trim(), LOGGED_OUTPUT_BYTES_MAX);
     match report.status {

@@ -1,4 +1,4 @@
-//! Maintenance: a critical check for as long as a node or a service is not to be found.
+//! Maintenance mode: a critical check that keeps a node or a service out of answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::definition::CheckDefinition;
 use crate::error::{MaintenanceError, UnknownService};
 use crate::kept::Record;
 
-/// The two ways to keep a service out of the answers. Each has its own check, so neither ends the other.
+/// The two ways to take a service out of answers. Each has its own check, so ending one does not
+/// end the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServiceMaintenance {
     /// Lasts until an operator ends it.
@@ -27,10 +28,10 @@ pub enum ServiceMaintenance {
 }
 
 impl ServiceMaintenance {
-    /// Gives the id of the check that stands for it.
+    /// Returns the ID of the check that represents it.
     ///
     /// # Errors
-    /// The id of the service leaves no room for the prefix.
+    /// Fails if the service ID is too long to take the prefix.
     pub fn check_id(self, service: &ServiceId) -> Result<CheckId, NameError> {
         match self {
             Self::Manual => format!("{SERVICE_MAINTENANCE}{service}").parse(),
@@ -46,16 +47,16 @@ impl ServiceMaintenance {
     }
 }
 
-/// The check of a maintenance: its id, and what it is if it is to begin.
+/// The ID of a maintenance check, and its definition if maintenance is being enabled.
 type MaintenanceCheck = (CheckId, Option<CheckDefinition>);
 
 impl Core {
-    /// What is to be kept of [`Core::node_maintenance`].
+    /// Returns the records to persist for [`Core::node_maintenance`].
     pub(crate) fn plan_node_maintenance(&self, reason: Option<&str>) -> Vec<Record> {
         self.plan_maintenance(of_node(reason))
     }
 
-    /// What is to be kept of [`Core::service_maintenance`].
+    /// Returns the records to persist for [`Core::service_maintenance`].
     pub(crate) fn plan_service_maintenance(
         &self,
         id: &ServiceId,
@@ -66,12 +67,12 @@ impl Core {
         Ok(self.plan_maintenance(of_service(service, kind, reason)?))
     }
 
-    /// Puts the node into maintenance with a reason, which may be empty, or takes it out.
+    /// Enables node maintenance with a reason, which may be empty, or disables it with `None`.
     pub(crate) fn node_maintenance(&mut self, now: Instant, reason: Option<&str>) {
         self.maintenance(now, of_node(reason), None);
     }
 
-    /// Puts a service into maintenance with a reason, which may be empty, or takes it out.
+    /// Enables service maintenance with a reason, which may be empty, or disables it with `None`.
     pub(crate) fn service_maintenance(
         &mut self,
         now: Instant,
@@ -109,7 +110,7 @@ impl Core {
                 self.hold_drain(now, &id);
                 self.put_check(now, id, check, service);
             }
-            // Enabled again, the first reason stays.
+            // Enabling it again keeps the first reason.
             (Some(_), true) => self.hold_drain(now, &id),
             (None, true) => self.end_maintenance(id),
             (None, false) => {}
@@ -122,7 +123,7 @@ impl Core {
         self.mark_check(id);
     }
 
-    /// Whether the check `id` is a drain that holds when `new` is registered in place of `old`.
+    /// Returns whether the check `id` is a drain that survives registering `new` in place of `old`.
     pub(super) fn holds_drain(&self, id: &CheckId, old: Option<&Service>, new: &Service) -> bool {
         old.is_some_and(|old| old.address == new.address && old.port == new.port)
             && self.is_held(id)
@@ -132,14 +133,14 @@ impl Core {
         self.timers.contains(&Timer::DrainHold(id.clone()))
     }
 
-    /// Starts the hold anew if the check `id` is a drain.
+    /// Restarts the hold time if the check `id` is a drain.
     pub(super) fn hold_drain(&mut self, now: Instant, id: &CheckId) {
         let hold = self.limits.drain_hold_time;
         if !id.as_str().starts_with(SERVICE_DRAIN) || hold.is_zero() {
             return;
         }
         if self.expiring_drains.remove(id) {
-            // The disk has it as expiring.
+            // The journal still records it as expiring.
             self.keeping.check(id);
         }
         self.timers
@@ -181,19 +182,20 @@ fn check(what: &str, name: &str, reason: &str) -> CheckDefinition {
     }
 }
 
-/// Whether a service loses its check `id` when it is registered again with `checks`.
+/// Returns whether the check `id` is removed when its service is registered again with `checks`.
 pub(super) fn ends_at_registration(
     id: &CheckId,
     checks: &BTreeMap<CheckId, CheckDefinition>,
     replace_checks: bool,
 ) -> bool {
-    // A registrar that replaces checks knows nothing of an operator's maintenance.
+    // A registrar that replaces checks does not know about an operator's maintenance, so spare
+    // that.
     let is_replaced = replace_checks && !checks.contains_key(id) && !is_own_check(id);
     id.as_str().starts_with(SERVICE_DRAIN) || is_replaced
 }
 
-/// Whether only herald itself makes checks of this id: they decide the health of a whole node or
-/// service.
+/// Returns whether the ID is reserved for checks that herald creates itself, which determine the
+/// health of a whole node or service.
 pub(super) fn is_own_check(id: &CheckId) -> bool {
     let id = id.as_str().to_ascii_lowercase();
     id == NODE_MAINTENANCE

@@ -1,4 +1,4 @@
-//! The rules of registration and of the passing of time, without tasks, locks or I/O.
+//! The state machine of local registrations and check timers, without tasks, locks or I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,15 +33,15 @@ use runs::FirstRuns;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
-    /// The check's machine wants to be called.
+    /// The check's state machine is due.
     Machine(CheckId),
-    /// The catalog is to be told the output that has changed since.
+    /// A changed output is due to be synced to the catalog.
     Output(CheckId),
-    /// This drain no longer holds against registrations.
+    /// The hold time of this drain is over.
     DrainHold(CheckId),
 }
 
-/// Services, checks and their machines.
+/// The local services and checks, and the checks' state machines.
 #[derive(Debug)]
 pub(super) struct Core {
     limits: Limits,
@@ -51,19 +51,20 @@ pub(super) struct Core {
     timers: Timers<Timer>,
     turns: Turns,
     followers: Followers,
-    /// Spreads turns, so that checks registered together do not run together.
+    /// Staggers runs, so that checks that are registered together do not run together.
     random: SmallRng,
     first_runs: FirstRuns,
     pending: DirtyEntries,
     generation: u64,
     files: FromFiles,
     keeping: DiskBacklog,
-    /// Drains that end with their hold, since the instance was registered again during it.
+    /// Drains that end when their hold time is over, because the instance was registered again
+    /// during it.
     expiring_drains: BTreeSet<CheckId>,
 }
 
 impl Core {
-    /// Nothing yet. `seed` decides when in its interval each check runs for the first time.
+    /// Creates an empty core. `seed` determines where in its interval each check first runs.
     pub(super) fn new(limits: Limits, server: bool, node: NodeName, seed: u64) -> Self {
         let pending = DirtyEntries::new(limits.services_max + limits.checks_max);
         Self {
@@ -92,12 +93,12 @@ impl Core {
         &mut self.pending
     }
 
-    /// Grows with every wish to tell the catalog something.
+    /// Returns a counter that increases whenever something needs to be synced to the catalog.
     pub(super) fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// When [`Core::tick`] is due.
+    /// Returns when [`Core::tick`] is next due.
     pub(super) fn next(&self) -> Option<Instant> {
         self.timers.next()
     }
@@ -122,14 +123,16 @@ impl Core {
         lines::registered(before.as_deref(), &service);
         for kept in self.state.checks_of(&id) {
             if self.holds_drain(&kept, before.as_deref(), &service) {
-                // A registrar that syncs again looks like a program that has restarted. The first
-                // must not end the drain now, and the second never registers again.
+                // A registrar that resyncs looks the same as a restarted program. The former must
+                // not end the drain now, and the latter will not register again, so end it after
+                // the hold time.
                 self.expiring_drains.insert(kept.clone());
                 self.keeping.check(&kept);
             } else if ends_at_registration(&kept, &checks, replace_checks) {
                 self.remove_check(&kept);
             }
-            // Kept ones too: the catalog may have lost the service, and its checks with it.
+            // Sync retained checks too: the catalog may have lost the service, and its checks with
+            // it.
             self.mark_check(kept);
         }
         for (check_id, check) in checks {
@@ -170,7 +173,7 @@ impl Core {
         Ok(())
     }
 
-    /// A check that may be registered by itself, under its id, and its service.
+    /// Validates a standalone check. Returns it keyed by its ID, together with its service.
     #[expect(
         clippy::type_complexity,
         reason = "the checks of a registration, and its service"
@@ -207,7 +210,7 @@ impl Core {
         Ok(())
     }
 
-    /// Takes a service's report about itself.
+    /// Applies a TTL update.
     pub(super) fn report(
         &mut self,
         now: Instant,
@@ -221,7 +224,7 @@ impl Core {
             return Err(ReportError::NotTtl { id: id.to_string() });
         }
         let actions = machine.handle(now, Input::Report(report));
-        // The same again, too, holds for longer.
+        // Persist even an unchanged report, because it extends the TTL.
         self.keeping.state(id);
         self.wind(id);
         if let Some(report) = actions.report {
@@ -230,7 +233,7 @@ impl Core {
         Ok(())
     }
 
-    /// Carries out what time has brought.
+    /// Handles all timers that are due.
     pub(super) fn tick(&mut self, now: Instant) {
         while let Some(timer) = self.timers.pop(now) {
             match timer {
@@ -244,12 +247,12 @@ impl Core {
         }
     }
 
-    /// Whether only the output of a check is known to differ, and its time has not come.
+    /// Returns whether a check has an output change whose sync is still deferred.
     pub(super) fn output_waits(&self, id: &CheckId) -> bool {
         self.timers.contains(&Timer::Output(id.clone()))
     }
 
-    /// Takes on tags that others set in the catalog on a service that allows it.
+    /// Adopts tags that were set in the catalog, for a service that allows tag overrides.
     pub(super) fn adopt_tags(&mut self, id: &ServiceId, tags: &Arc<[Arc<str>]>) {
         if let Some(service) = self.state.services.get_mut(id) {
             Arc::make_mut(service).tags = Arc::clone(tags);
@@ -273,7 +276,8 @@ impl Core {
             .and_then(|local| local.check.service_id.clone());
         if let Some(service) = service {
             tracing::info!(%service, check = %id, "critical for too long, deregistering the service");
-            // Its checks go with it, so this cannot come twice; an unknown service has none.
+            // Its checks are removed with it, so this cannot happen twice, and the service must
+            // exist.
             drop(self.deregister_service(&service));
             return;
         }
@@ -295,7 +299,7 @@ impl Core {
         Ok(())
     }
 
-    /// What every service must be, however it is registered.
+    /// Validates the rules that apply to every service, however it is registered.
     fn check_service(&self, service: &Service) -> Result<(), RegisterError> {
         if service.address.is_unspecified() {
             Err(RegisterError::ServiceAddress)
@@ -314,7 +318,8 @@ impl Core {
         checks: &BTreeMap<CheckId, CheckDefinition>,
     ) -> Result<(), RegisterError> {
         let limit = self.limits.checks_max;
-        // A check that replaces another service's leaves that in place, under another id.
+        // Taking the ID of another service's check adds a check, because that one moves to a new
+        // ID.
         let new = checks.iter().filter(|(id, check)| {
             let owner = self
                 .state
@@ -342,8 +347,8 @@ impl Core {
         Ok(())
     }
 
-    /// Adds or replaces a check. One that replaces another keeps its status and output, whatever
-    /// status the new definition begins with.
+    /// Adds or replaces a check. A replacement keeps the current status and output, regardless of
+    /// the new definition's initial status.
     fn put_check(
         &mut self,
         now: Instant,
@@ -354,12 +359,12 @@ impl Core {
         let limits = definition.limits(self.limits.output_octets_max);
         let owner = self.state.check(&id).map(|before| &before.check.service_id);
         if owner.is_some_and(|owner| owner.is_some() && *owner != definition.service_id) {
-            // What another service's check has said is not true of this one.
+            // The status of another service's check does not apply to this one.
             self.remove_check(&id);
         }
         let before = self.state.check(&id);
         let before_mechanism = before.map(|before| &before.definition.mechanism);
-        // One that is carried out as before keeps its turns and the run that is in flight.
+        // A check that runs the same way as before keeps its schedule and its run in flight.
         let begins = before_mechanism != Some(&definition.mechanism);
         if let Some(mechanism) = before_mechanism {
             self.followers.remove(&id, mechanism);
@@ -416,8 +421,8 @@ impl Core {
         self.mark_check(id);
     }
 
-    /// Shows a result here at once. The catalog learns of the first result and of another status at
-    /// once, of another output alone only later.
+    /// Stores a check result and publishes it locally. The first result and status changes are
+    /// synced to the catalog immediately; a change of the output alone is deferred.
     fn show(&mut self, now: Instant, id: &CheckId, report: Report) {
         let machine = self.machines.get_mut(id);
         let is_first = machine.is_some_and(Machine::answers_first);
@@ -456,13 +461,13 @@ impl Core {
         self.expiring_drains.remove(id);
     }
 
-    /// Sets the timer of a check's machine.
+    /// Sets the timer to the next deadline of the check's state machine.
     fn wind(&mut self, id: &CheckId) {
         let wake = self.machines.get(id).and_then(Machine::wake);
         self.timers.set(&Timer::Machine(id.clone()), wake);
     }
 
-    /// The catalog is to be told this node's own entry.
+    /// Marks this node's entry for syncing to the catalog.
     pub(super) fn mark_node(&mut self) {
         self.generation += 1;
         self.pending.node = true;

@@ -1,4 +1,4 @@
-//! Runs of checks: when they are due, and what becomes of their results.
+//! Schedules check runs and handles their results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,18 +12,19 @@ use herald_types::{CheckId, ServiceId};
 use super::super::turns::{Start, Weight};
 use super::Core;
 
-/// Time between the first runs of two checks.
+/// The minimum interval between the first runs of two checks.
 const FIRST_RUNS_APART: Duration = Duration::from_millis(20);
 
-/// Lets new checks run at once, so that new services are found at once, but at most 50 a second:
-/// after a start there may be thousands.
+/// Lets new checks run immediately, so that new services are discoverable quickly, but at most 50
+/// per second, since there may be thousands at startup.
 #[derive(Debug, Default)]
 pub(super) struct FirstRuns {
     next: Option<Instant>,
 }
 
 impl FirstRuns {
-    /// When a new check may run; `None` if that is not before its first turn, at `turn`.
+    /// Reserves a start time for a new check, or returns `None` if that would not precede its first
+    /// scheduled run.
     fn take(&mut self, now: Instant, turn: Instant) -> Option<Instant> {
         let at = self.next.map_or(now, |next| next.max(now));
         (at < turn).then(|| {
@@ -34,12 +35,12 @@ impl FirstRuns {
 }
 
 impl Core {
-    /// Whether runs wait for their start.
+    /// Returns whether any runs of this class are queued.
     pub(crate) fn has_turns(&self, weight: Weight) -> bool {
         self.turns.has(weight)
     }
 
-    /// Takes the run that is to start next.
+    /// Takes the next run to start.
     pub(crate) fn take_turn(&mut self, weight: Weight) -> Option<Start> {
         let turn = self.turns.pop(weight)?;
         let definition = Arc::clone(&self.state.check(&turn.id)?.definition);
@@ -53,8 +54,8 @@ impl Core {
         })
     }
 
-    /// Takes in what became of a run; `None` if it had no result. A run that is no longer waited
-    /// for changes nothing.
+    /// Records the end of a run; `report` is `None` if it had no result. A run that is no longer
+    /// current is ignored.
     pub(crate) fn end_run(
         &mut self,
         now: Instant,
@@ -83,6 +84,7 @@ impl Core {
         } else {
             Weight::Light
         };
+        // If the queue is full, skip this run so that the check is scheduled again.
         if !self.turns.push(id, weight, due)
             && let Some(machine) = self.machines.get_mut(id)
         {
@@ -90,8 +92,9 @@ impl Core {
         }
     }
 
-    /// Gives a check its turns, somewhere within its interval. One that is critical, so that its
-    /// service is not found, also runs as soon as [`FirstRuns`] allows; an alias, which only looks, has its turns from now on.
+    /// Schedules a check at a random offset within its interval. A critical check, whose service is
+    /// not discoverable, also runs as soon as [`FirstRuns`] allows. An alias only reads state, so
+    /// it starts immediately.
     pub(super) fn begin(&mut self, now: Instant, id: &CheckId, mechanism: &Mechanism) {
         self.turns.cancel(id);
         let interval = mechanism.interval().unwrap_or_default();
@@ -111,20 +114,20 @@ impl Core {
         }
     }
 
-    /// Lets the aliases look again that look at this check.
+    /// Wakes the aliases that watch this check.
     pub(super) fn stir_about(&mut self, now: Instant, id: &CheckId) {
         let Some(local) = self.state.check(id) else {
             return;
         };
         let is_alias = matches!(local.definition.mechanism, Mechanism::Alias { .. });
         match local.check.service_id.clone() {
-            // Aliases do not look at those of the node.
+            // Aliases ignore node-level aliases.
             None if is_alias => {}
             owner => self.stir(now, owner.as_ref()),
         }
     }
 
-    /// Lets the aliases look again that follow `service`, or the node.
+    /// Wakes the aliases that watch `service`, or the node.
     pub(super) fn stir(&mut self, now: Instant, service: Option<&ServiceId>) {
         for id in self.followers.of(service) {
             if let Some(machine) = self.machines.get_mut(&id) {

@@ -9,44 +9,44 @@ use herald_gossip::serf::LamportTime;
 
 use super::filters::{FilterError, Filters};
 
-/// Octets that the name with its prefix and the written event may have together.
+/// Maximum combined size of the prefixed name and the encoded event.
 pub const OCTETS_MAX: usize = 512;
-/// Form of events that this agent sends.
+/// The format version of the events that this agent sends.
 const VERSION: u64 = 1;
-/// Characters of an id as text; clients derive the index of a list from them.
+/// The length of an ID string. Clients derive a list's index from its characters.
 const ID_CHARACTERS: usize = 36;
 
 /// An event. Empty filters match every agent.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Event {
-    /// Tells it from all others.
+    /// The unique ID.
     pub id: Uuid,
-    /// What it is called.
+    /// The event name.
     pub name: String,
-    /// What it carries.
+    /// The user's data.
     pub payload: Vec<u8>,
-    /// Regular expression for the names of the nodes that it is for.
+    /// A regular expression that selects nodes by name.
     pub node_filter: String,
-    /// Regular expression for the name or id of a service: it is for nodes that have one.
+    /// A regular expression that selects the nodes that have a service with a matching name or ID.
     pub service_filter: String,
     /// Regular expression for a tag of such a service.
     pub tag_filter: String,
-    /// Its form. 1.
+    /// The format version; currently 1.
     pub version: u64,
-    /// When it was sent, in Lamport time of events; 0 where it was not yet.
+    /// The Lamport time at which the event was sent; 0 if it has not been sent yet.
     pub time: LamportTime,
 }
 
-/// An invalid event; nothing was sent. The texts are those of the reference.
+/// The event is invalid; nothing was sent. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EventError {
     /// It has no name.
     #[error("Missing name")]
     Name,
-    /// Tags are those of services.
+    /// A tag filter was given without a service filter.
     #[error("Cannot provide tag filter without service filter")]
     Tag,
-    /// A filter is no regular expression, or too large a one.
+    /// A filter is not a valid regular expression, or is too large.
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// It is too long to be sent.
@@ -54,22 +54,22 @@ pub enum EventError {
     Length,
 }
 
-/// Why what came is no event; it is left out.
+/// Why a received event is invalid and was ignored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiveError {
-    /// It is not written as one.
+    /// The payload cannot be decoded.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A filter cannot be followed.
+    /// A filter cannot be compiled.
     #[error(transparent)]
     Filter(#[from] FilterError),
-    /// It cannot be told from others.
+    /// The ID is not a hyphenated UUID.
     #[error("id has no {ID_CHARACTERS} characters of a UUID")]
     Id,
 }
 
 impl Event {
-    /// An event of this agent, with an id of its own.
+    /// Creates an event with a random ID.
     ///
     /// # Errors
     /// [`EventError`].
@@ -96,7 +96,7 @@ impl Event {
         if event.service_filter.is_empty() && !event.tag_filter.is_empty() {
             return Err(EventError::Tag);
         }
-        // First, so that no long expression is compiled.
+        // Check the size first, so that an oversized expression is never compiled.
         if EVENT_PREFIX.len() + event.name.len() + event.written().len() > OCTETS_MAX {
             return Err(EventError::Length);
         }
@@ -104,16 +104,16 @@ impl Event {
         Ok(event)
     }
 
-    /// Sends it to all agents of the pool, this one too.
+    /// Sends the event to all agents in the pool, including this one.
     ///
     /// # Errors
-    /// The pool does not take it; nothing was sent.
+    /// The pool rejected the event; nothing was sent.
     pub async fn fire(&self, pool: &Pool) -> Result<(), PoolError> {
         let name = format!("{EVENT_PREFIX}{}", self.name);
         pool.fire(&name, &self.written(), false).await.map(drop)
     }
 
-    /// The event that a user event of this time carries.
+    /// Decodes the payload of a serf user event with the given Lamport time.
     ///
     /// # Errors
     /// [`ReceiveError`].
@@ -148,18 +148,20 @@ impl Event {
     /// Compiles its filters.
     ///
     /// # Errors
-    /// A filter is no regular expression.
+    /// A filter is not a valid regular expression.
     pub(super) fn filters(&self) -> Result<Filters, FilterError> {
         Filters::new(&self.node_filter, &self.service_filter, &self.tag_filter)
     }
 
-    /// What identifies it among the answers to a list: not 0, and not in any order.
+    /// Returns the index of an event list that ends with this event. It is derived from the ID,
+    /// never 0, and not monotonic.
     pub fn index(&self) -> u64 {
         let (high, low) = self.id.as_u64_pair();
         (high ^ low).max(1)
     }
 
-    /// As the payload of a user event: keys in order, what is empty left out.
+    /// Encodes the event as the payload of a serf user event, with sorted keys and without empty
+    /// fields.
     pub fn written(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(128 + self.payload.len());
         let id = self.id.to_string();
@@ -191,7 +193,7 @@ impl Event {
 mod tests {
     use super::*;
 
-    /// As an agent of the reference sent it.
+    /// An event captured from a Consul agent.
     const CAPTURED: &str = "84a24944d92465303336646566322d323731302d333137622d303363652d653532353\
                             732376335626531a16ea3736563a170c403746f70a17601";
 

@@ -3,17 +3,17 @@
 use herald_types::Service;
 use herald_types::{Pattern, PatternError};
 
-/// A filter is no regular expression, or too large a one; nothing was sent or kept.
+/// A filter is not a valid regular expression, or is too large. Nothing was sent or retained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid {which} filter: {source}")]
 pub struct FilterError {
     /// `node`, `service` or `tag`.
     which: &'static str,
-    /// What is wrong with it.
+    /// The pattern's error.
     source: PatternError,
 }
 
-/// The filters of one event, compiled; `None` matches every agent.
+/// The compiled filters of one event. `None` matches every agent.
 #[derive(Clone, Debug)]
 pub(super) struct Filters {
     node: Option<Pattern>,
@@ -22,7 +22,7 @@ pub(super) struct Filters {
 }
 
 impl Filters {
-    /// Compiles those that are not empty.
+    /// Compiles the filters that are not empty.
     ///
     /// # Errors
     /// [`FilterError`].
@@ -34,7 +34,7 @@ impl Filters {
         })
     }
 
-    /// Whether the event is for the agent on `node`, which has these services.
+    /// Returns whether the event is meant for the agent on `node`, which has these services.
     pub(super) fn take<'a>(
         &self,
         node: &str,
@@ -47,7 +47,7 @@ impl Filters {
             return true;
         };
         services.any(|service| {
-            // The name is what people mean; agents of the reference look at the id.
+            // Users expect the name to match, but Consul agents match the ID, so accept both.
             let names = [service.name.as_str(), service.id.as_str()];
             let mut tags = service.tags.iter();
             names.iter().any(|name| service_filter.is_match(name))

@@ -1,12 +1,12 @@
-//! Events that users send to the agents of a datacenter (`event`, `/v1/event`): which of them this
-//! agent keeps, and how they travel.
+//! User events (`event`, `/v1/event`): their encoding, and the recent ones that this agent has
+//! received.
 //!
-//! An event is a user event of the LAN pool whose name begins with `consul:event:`; what the user said
-//! is in its payload (`event`). This part keeps the newest that are meant for this agent. How
-//! events spread, and that each comes once, is the business of `gossip`.
+//! An event is a serf user event in the LAN pool whose name starts with `consul:event:`; its
+//! payload holds the user's data and filters. This module retains the latest events whose filters
+//! match this agent. `gossip` is responsible for spreading and deduplicating them.
 //!
-//! **Invariant**: at most [`KEPT_MAX`] events are kept; what comes from the network is checked
-//! before it is.
+//! **Invariant**: at most [`KEPT_MAX`] events are retained, and events from the network are
+//! validated first.
 
 mod event;
 mod filters;
@@ -27,17 +27,18 @@ pub use filters::FilterError;
 
 use filters::Filters;
 
-/// Events that are kept at most; a further one takes the place of the oldest.
+/// Maximum number of retained events. A new one evicts the oldest.
 pub const KEPT_MAX: usize = 256;
-/// Name of the event that asks agents to run a command. It is handed on, but not kept.
+/// The name of the event that asks agents to run a command. It is forwarded to subscribers but not
+/// retained.
 pub const EXECUTION: &str = "_rexec";
-/// Most of those that wait to be looked at.
+/// Maximum number of queued remote execution events.
 const EXECUTIONS_MAX: usize = 32;
 
-/// Events in the order in which they came, the newest last.
+/// Events in arrival order, newest last.
 pub type Recent = Arc<[Arc<Event>]>;
 
-/// The events that this agent has been told. Clones share them.
+/// A handle to the events that this agent has received. Clones share the same events.
 #[derive(Clone, Debug)]
 pub struct Events {
     recent: watch::Receiver<Recent>,
@@ -45,19 +46,19 @@ pub struct Events {
 }
 
 impl Events {
-    /// The events that are kept; changes with each that comes.
+    /// Subscribes to the list of retained events, which changes with each new one.
     pub fn recent(&self) -> watch::Receiver<Recent> {
         self.recent.clone()
     }
 
-    /// Gives the [`EXECUTION`] events for this agent from now on.
+    /// Subscribes to future [`EXECUTION`] events for this agent.
     pub fn executions(&self) -> broadcast::Receiver<Arc<Event>> {
         self.executions.subscribe()
     }
 }
 
-/// Keeps the events among those that `heard` tells, as long as they are for the node and services
-/// of `local`.
+/// Starts a task that retains the incoming events whose filters match the node and services of
+/// `local`.
 pub fn start(heard: broadcast::Receiver<UserEvent>, local: Local, tasks: &Tasks) -> Events {
     let (keep, recent) = watch::channel(Recent::from([]));
     let executions = broadcast::Sender::new(EXECUTIONS_MAX);
@@ -73,7 +74,7 @@ async fn follow(
 ) {
     loop {
         match heard.recv().await.map(|told| select(&told, &local)) {
-            // Nobody listens where remote execution is off.
+            // There are no subscribers if remote execution is disabled.
             Ok(Some(event)) if event.name == EXECUTION => drop(executions.send(event.into())),
             Ok(Some(event)) => keep.send_modify(|recent| *recent = with(recent, event)),
             Ok(None) => {}
@@ -85,7 +86,7 @@ async fn follow(
     }
 }
 
-/// Gives what was told, if it is an event for this agent.
+/// Decodes a serf user event, and returns it if it is an event for this agent.
 fn select(told: &UserEvent, local: &Local) -> Option<Event> {
     if !told.name.starts_with(EVENT_PREFIX) {
         return None;
@@ -109,7 +110,7 @@ fn receive(told: &UserEvent) -> Result<(Event, Filters), ReceiveError> {
     Ok((event, filters))
 }
 
-/// The newest of `recent`, and `event`.
+/// Returns `recent` with `event` appended, evicting the oldest if it is full.
 fn with(recent: &Recent, event: Event) -> Recent {
     let surplus = (recent.len() + 1).saturating_sub(KEPT_MAX);
     let newest = recent.iter().skip(surplus).cloned();

@@ -1,10 +1,10 @@
-//! A file of lines that is only ever appended to, and now and then written anew.
+//! An append-only file of lines that is periodically compacted by rewriting it.
 //!
-//! Its first line says what it is and in which version. A line that is damaged is left out, told of
-//! and put into a file of its own beside it; the others count.
+//! The first line gives the file's kind and version. A damaged line is skipped, logged and copied
+//! to a separate file; all other lines remain valid.
 //!
-//! **Invariant**: after a failed append the file ends where it ended before, or is written anew
-//! before anything else is.
+//! **Invariant**: after a failed append, the file is either truncated to its previous length or
+//! rewritten before the next append.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -16,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use super::record::{self, LineError, Record};
 use super::{FileError, OpenError};
 
-/// The version that this program writes.
+/// The format version that this build writes.
 const VERSION: u32 = 1;
-/// A file is not written anew below this size, in octets.
+/// A file is never compacted below this size, in bytes.
 const REWRITE_FROM: u64 = 1 << 20;
-/// Nor before it is this many times what it was after the last time.
+/// A file is compacted once it has grown by this factor since the last compaction.
 const REWRITE_FACTOR: u64 = 4;
 
 /// The first line.
@@ -30,47 +30,47 @@ struct Header {
     version: u32,
 }
 
-/// What a journal is.
+/// The name and durability of a journal.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Kind {
     pub(super) name: &'static str,
-    /// Whether what is appended must survive a power failure.
+    /// Whether appends must survive a power failure.
     pub(super) durable: bool,
 }
 
-/// An open file.
+/// An open journal file.
 #[derive(Debug)]
 pub(super) struct Journal {
     path: PathBuf,
     kind: Kind,
     pub(super) file: File,
-    /// Where the last line ends that counts.
+    /// The end of the last valid line.
     octets: u64,
     rewrite_at: u64,
     broken: bool,
 }
 
-/// What the lines of a file were.
+/// The parsed lines of a file.
 #[derive(Debug, Default)]
 struct Content {
     lines: Vec<Vec<Record>>,
-    /// Those that are not understood, with their number and the reason.
+    /// The damaged lines, each with its line number and error.
     damaged: Vec<(usize, Vec<u8>, LineError)>,
-    /// Whether the last one has no end: its write was cut off, and was never acknowledged.
+    /// Whether the last line is unterminated: its write was interrupted, and so never acknowledged.
     torn: bool,
 }
 
-/// The lines of a file that can be read and understood; changes nothing.
+/// Returns the valid lines of a file without changing it.
 pub(super) fn look(path: &Path, kind: Kind) -> Vec<Vec<Record>> {
     let octets = std::fs::read(path).unwrap_or_default();
     read(&octets, kind).map_or_else(|_| Vec::new(), |content| content.lines)
 }
 
 impl Journal {
-    /// Opens or makes the file, and reads its lines in order.
+    /// Opens or creates the file, and returns its lines in order.
     ///
     /// # Errors
-    /// It cannot be read or written, or is of a later version.
+    /// Fails if the file cannot be read or written, or has a later version.
     pub(super) fn open(
         directory: &Path,
         kind: Kind,
@@ -98,6 +98,7 @@ impl Journal {
             .is_some_and(|content| content.damaged.is_empty() && !content.torn);
         let content = content.unwrap_or_default();
         set_aside(&path, &content.damaged)?;
+        // Rewrite a new, torn or damaged file, so that appends start after a valid line.
         let (file, length) = if whole {
             let file = OpenOptions::new().append(true).open(&path);
             let file = file.map_err(|source| FileError::new("open", &path, source))?;
@@ -120,7 +121,7 @@ impl Journal {
         Ok((journal, content.lines))
     }
 
-    /// Whether it is time to write it anew.
+    /// Returns whether the file should be rewritten.
     pub(super) fn wants_rewrite(&self) -> bool {
         self.broken || self.octets >= self.rewrite_at
     }
@@ -128,7 +129,7 @@ impl Journal {
     /// Appends lines, all or none.
     ///
     /// # Errors
-    /// They cannot be written. None of them counts.
+    /// Fails if they cannot be written. None of them is then valid.
     pub(super) fn append(&mut self, lines: &[Vec<Record>]) -> Result<(), FileError> {
         if self.broken {
             let source = io::Error::other("an earlier write has left it in an unknown state");
@@ -141,6 +142,7 @@ impl Journal {
         let written = self.file.write_all(&text);
         let synced = written.and_then(|()| {
             if self.kind.durable {
+                // After a failed sync it is unknown what is on disk, so force a rewrite.
                 self.file.sync_data().inspect_err(|_| self.broken = true)
             } else {
                 Ok(())
@@ -154,17 +156,18 @@ impl Journal {
         Ok(())
     }
 
-    /// Writes the file anew: it then holds `records` and nothing else.
+    /// Replaces the file's contents with `records`.
     ///
     /// # Errors
-    /// It cannot be written: the file is as it was. Or whether it lasts is not known: then nothing is
-    /// appended before it is written anew.
+    /// If the new file cannot be written, the old one is unchanged. If the rename cannot be synced,
+    /// appends fail until the next successful rewrite.
     pub(super) fn rewrite(&mut self, records: Vec<Record>) -> Result<(), FileError> {
         let lines: Vec<_> = records.into_iter().map(|record| vec![record]).collect();
         let text = encode(self.kind, &lines);
         match replace(&self.path, &text) {
             Ok((file, lasts)) => {
-                // It has the name now, whatever happened after that: nothing goes to the old one.
+                // The new file has the name now, even if the directory sync failed, so never append
+                // to the old one.
                 self.file = file;
                 self.octets = u64::try_from(text.len()).unwrap_or(u64::MAX);
                 self.rewrite_at = REWRITE_FROM.max(self.octets.saturating_mul(REWRITE_FACTOR));
@@ -172,7 +175,7 @@ impl Journal {
                 lasts
             }
             Err(error) => {
-                // Not at every write.
+                // Back off, so that not every write retries the compaction.
                 self.rewrite_at = self.rewrite_at.saturating_mul(2);
                 Err(error)
             }
@@ -180,13 +183,13 @@ impl Journal {
     }
 }
 
-/// Reads all lines; the version instead where it is a later one.
+/// Parses all lines. Fails with the file's version if that is too new.
 fn read(octets: &[u8], kind: Kind) -> Result<Content, u32> {
     let mut content = Content::default();
     let mut lines = octets.split(|octet| *octet == b'\n').enumerate().peekable();
     while let Some((place, line)) = lines.next() {
         if lines.peek().is_none() {
-            // What follows the last line's end: nothing, but in an empty file too.
+            // The text after the last newline should be empty. An empty file counts as torn too.
             content.torn = !line.is_empty() || place == 0;
             break;
         }
@@ -207,7 +210,7 @@ fn read(octets: &[u8], kind: Kind) -> Result<Content, u32> {
     Ok(content)
 }
 
-/// Tells of damaged lines and keeps them in a file of their own, for people.
+/// Logs damaged lines and copies them to a separate file for the operator.
 fn set_aside(path: &Path, damaged: &[(usize, Vec<u8>, LineError)]) -> Result<(), FileError> {
     if damaged.is_empty() {
         return Ok(());
@@ -244,10 +247,10 @@ fn encode(kind: Kind, lines: &[Vec<Record>]) -> Vec<u8> {
     text
 }
 
-/// Puts a file in the place of another, whole or not at all: the file, and whether its name lasts.
+/// Atomically replaces a file. Returns the new file and the result of syncing its directory.
 ///
 /// # Errors
-/// The file is not in that place.
+/// Fails if the file was not replaced.
 fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), FileError> {
     let temporary = path.with_extension("new");
     let failed = |source| FileError::new("write", path, source);
@@ -260,7 +263,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
         let mut file = private().append(true).create_new(true).open(&temporary)?;
         file.write_all(text)?;
         file.sync_all()?;
-        // What is needed after the change of names is there before it.
+        // Open the directory first, so that only its sync can fail after the rename.
         let directory = path.parent().map(File::open).transpose()?;
         std::fs::rename(&temporary, path)?;
         Ok((file, directory))
@@ -273,7 +276,7 @@ fn replace(path: &Path, text: &[u8]) -> Result<(File, Result<(), FileError>), Fi
     Ok((file, lasts.map_err(failed)))
 }
 
-/// Opens files for their owner only: registrations may hold secrets.
+/// Returns options that create files for their owner only, since registrations may hold secrets.
 fn private() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600);

@@ -1,12 +1,12 @@
-//! Registrations and states of checks on disk, so that a restart begins where the agent ended.
+//! Persists registrations and check states, so that a restarted agent resumes where it stopped.
 //!
-//! Owns the directory `local` below the data directory: `registrations`, which has what was
-//! registered over HTTP (services, checks, maintenance), and `checks`, which has what each check
-//! said last. Both are journals of lines with checksums. A registration is on the disk before
-//! it is acknowledged, and so is a service's report about itself, but for a failure of the machine;
-//! results of runs are written up to a second late. What configuration files
-//! define is not kept, only what its checks said. The holder of the file `lock` is the one agent
-//! that may use the directory.
+//! This module owns the directory `local` in the data directory. The file `registrations` holds
+//! what was registered over HTTP (services, checks and maintenance), and `checks` holds each
+//! check's last result. Both are journals of checksummed lines. A registration is synced to disk
+//! before it is acknowledged. A TTL report is written before it is acknowledged but not synced, so
+//! a machine crash can lose it. Results of check runs are written within a second. Definitions from
+//! configuration files are not persisted, only the results of their checks. The file `lock`
+//! restricts the directory to one agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirBuilder, File, TryLockError};
@@ -35,7 +35,7 @@ const CHECKS: Kind = Kind {
     durable: false,
 };
 
-/// A file cannot be used as it is to be.
+/// An I/O error on a journal file.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {what} {}: {source}", .path.display())]
 pub struct FileError {
@@ -43,7 +43,7 @@ pub struct FileError {
     pub what: &'static str,
     /// The file.
     pub path: PathBuf,
-    /// What the system says.
+    /// The underlying error.
     #[source]
     pub source: io::Error,
 }
@@ -58,19 +58,19 @@ impl FileError {
     }
 }
 
-/// The journals cannot be opened; nothing in them was changed.
+/// The journals could not be opened; their contents were not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// A file cannot be read or written.
     #[error(transparent)]
     File(#[from] FileError),
-    /// Another agent has the directory.
+    /// Another agent has locked the directory.
     #[error("{} is in use by another agent", .path.display())]
     InUse {
         /// The directory.
         path: PathBuf,
     },
-    /// A later version of herald has written it.
+    /// A later version of herald wrote the file.
     #[error(
         "{} has version {version}, this herald knows {known}: start the herald that wrote it, or move the file away",
         .path.display()
@@ -80,12 +80,12 @@ pub enum OpenError {
         path: PathBuf,
         /// Its version.
         version: u32,
-        /// The newest one that is known.
+        /// The latest version that this build knows.
         known: u32,
     },
 }
 
-/// Everything that was found on the disk.
+/// The state that replaying the journals produces.
 #[derive(Debug, Default)]
 pub(super) struct DiskContent {
     pub(super) services: BTreeMap<ServiceId, Arc<Service>>,
@@ -94,7 +94,7 @@ pub(super) struct DiskContent {
 }
 
 impl DiskContent {
-    /// Takes note of what a line says, later ones winning.
+    /// Applies a record. Later records override earlier ones.
     pub(super) fn take(&mut self, record: Record) {
         match record {
             Record::Service(service) => {
@@ -113,8 +113,8 @@ impl DiskContent {
     }
 }
 
-/// Reads what is registered below `data_dir` and leaves the files alone, though an agent may be
-/// using them. Finds nothing where they cannot be read.
+/// Reads the registrations in `data_dir` without locking or changing the files, so it is safe while
+/// an agent uses them. Returns nothing if they cannot be read.
 pub(super) fn look(data_dir: &Path) -> DiskContent {
     let path = data_dir.join("local").join(REGISTRATIONS.name);
     let mut found = DiskContent::default();
@@ -124,7 +124,7 @@ pub(super) fn look(data_dir: &Path) -> DiskContent {
     found
 }
 
-/// Ids of what the files have, so that nothing is removed from them that is not there.
+/// The IDs that the journals contain, used to skip removals of entries that were never written.
 #[derive(Debug, Default)]
 struct Present {
     services: BTreeSet<ServiceId>,
@@ -133,8 +133,8 @@ struct Present {
 }
 
 impl Present {
-    /// Whether `record` changes what the files have. A removal within the same lines as what it
-    /// removes comes from nowhere: each id is in them once.
+    /// Returns whether `record` would change the journals. This assumes that each ID occurs only
+    /// once in a write, so a removal never refers to an entry of the same write.
     fn changes(&self, record: &Record) -> bool {
         match record {
             Record::Service(_) | Record::Check(..) | Record::State(..) => true,
@@ -156,18 +156,18 @@ impl Present {
     }
 }
 
-/// The files, open. Every call may wait for the disk.
+/// The open journal files. Every call may block on the disk.
 #[derive(Debug)]
 pub(super) struct LocalFiles {
     registrations: Journal,
     checks: Journal,
     present: Present,
-    /// Held for as long as this is.
+    /// The directory lock, held until this is dropped.
     _lock: File,
 }
 
 impl LocalFiles {
-    /// Opens or makes the files below `data_dir` and reads them.
+    /// Opens or creates the files in `data_dir` and reads them.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -195,11 +195,11 @@ impl LocalFiles {
         Ok((kept, found))
     }
 
-    /// Keeps registrations, each of them whole; on the disk once this returns. `all` are those in
-    /// force, for when the file is to be written anew.
+    /// Appends registrations, each atomically, and syncs them to disk. The callback returns all
+    /// current registrations, in case the file must be compacted.
     ///
     /// # Errors
-    /// They cannot be written. None of them is kept.
+    /// Fails if they cannot be written. None of them is then persisted.
     pub(super) fn keep(
         &mut self,
         registrations: Vec<Vec<Record>>,
@@ -213,16 +213,16 @@ impl LocalFiles {
         )
     }
 
-    /// Keeps the results of checks, without a sync: a power failure may lose them.
+    /// Appends check results without syncing, so a power failure may lose them.
     ///
     /// # Errors
-    /// It cannot be written.
+    /// Fails if they cannot be written.
     pub(super) fn note(
         &mut self,
         states: Vec<Record>,
         all: impl FnOnce() -> Vec<Record>,
     ) -> Result<(), FileError> {
-        // One to a line: a damaged line is to take as little with it as it can.
+        // Write one record per line, so that a damaged line loses as little as possible.
         let lines = states.into_iter().map(|state| vec![state]).collect();
         Self::put(&mut self.checks, &mut self.present, lines, all)
     }
@@ -254,12 +254,12 @@ impl LocalFiles {
     }
 }
 
-/// The registrations of an agent that has not started yet, locked against other agents.
+/// The persisted registrations of an agent that has not started yet, locked against other agents.
 #[derive(Debug)]
 pub struct Storage(pub(super) Option<(LocalFiles, DiskContent)>);
 
 impl Storage {
-    /// Opens or makes the files below `data_dir`; without one, nothing is kept.
+    /// Opens or creates the files in `data_dir`. Without a data directory, nothing is persisted.
     ///
     /// # Errors
     /// [`OpenError`].

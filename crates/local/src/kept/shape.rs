@@ -1,7 +1,8 @@
-//! The JSON of services and checks in the journal.
+//! The JSON encoding of services and checks in the journal.
 //!
-//! The reader of files and bodies (`draft`) reads it; this file adds the fields that the journal spells in
-//! a way of its own. Fields are only ever added, and a missing one has the zero of its type.
+//! Decoding reuses the parser for files and request bodies, and this module handles the fields that
+//! the journal names differently. Fields are only ever added, and a missing one takes its type's
+//! default.
 
 use data_encoding::BASE64;
 use serde::Serialize;
@@ -25,7 +26,7 @@ impl Object<'_> {
         out.push(b'}');
     }
 
-    /// Begins a member, and gives the place for its value.
+    /// Writes a member's key, and returns the buffer for its value.
     pub(super) fn key(&mut self, key: &str) -> &mut Vec<u8> {
         let comma = if self.0.ends_with(b"{") { "" } else { "," };
         for text in [comma, "\"", key, "\":"] {
@@ -39,7 +40,7 @@ impl Object<'_> {
         serde_json::to_writer(self.key(key), &value).expect("records hold no maps");
     }
 
-    /// Writes a member unless it has the zero of its type.
+    /// Writes a member unless it has its default value.
     pub(super) fn optional<T: Serialize + Default + PartialEq>(&mut self, key: &str, value: &T) {
         if *value != T::default() {
             self.required(key, value);
@@ -83,7 +84,7 @@ pub(super) fn write_check(id: &CheckId, check: &CheckDefinition, out: &mut Objec
     let service_id = check.service_id.as_ref();
     out.required("id", id.as_str());
     out.required("name", &check.name);
-    // The id that the check was registered with, where it goes on under another.
+    // The ID that the check requested, if it was moved to another.
     out.optional("asked_id", &check.id.as_ref().map(CheckId::as_str));
     out.optional("notes", &check.notes);
     out.optional("status", &check.status.map(Status::as_str));

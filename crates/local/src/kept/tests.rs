@@ -8,7 +8,7 @@ use herald_types::Status;
 use super::*;
 use crate::definition::tests::{service, ttl};
 
-/// A data directory that goes with the test.
+/// A temporary data directory that is removed on drop.
 struct DataDir(PathBuf);
 
 impl DataDir {
@@ -27,7 +27,7 @@ impl DataDir {
         self.0.join("local/registrations")
     }
 
-    /// Ids of the services that are found.
+    /// Returns the IDs of the persisted services.
     fn services(&self) -> Vec<String> {
         let (_kept, found) = self.open();
         found.services.keys().map(ToString::to_string).collect()
@@ -50,7 +50,7 @@ fn web(id: &str) -> Record {
     Record::Service(Arc::new(service("web", id)))
 }
 
-/// Keeps three services, each in a line of its own.
+/// Persists three services, each on its own line.
 fn three() -> DataDir {
     let data_dir = DataDir::new();
     let (mut kept, found) = data_dir.open();
@@ -118,7 +118,7 @@ fn a_damaged_line_is_set_aside_and_the_others_count() {
     assert_eq!(data_dir.services(), ["a", "c"]);
     let aside = fs::read(data_dir.0.join("local/registrations.damaged")).unwrap();
     assert_eq!(aside, [damaged.as_slice(), b"\n"].concat());
-    // Once: the file has been written anew without it.
+    // It is only copied once, because the file was rewritten without it.
     assert_eq!(data_dir.services(), ["a", "c"]);
     let again = fs::read(data_dir.0.join("local/registrations.damaged")).unwrap();
     assert_eq!(again, aside);
@@ -210,8 +210,8 @@ fn nothing_is_removed_that_is_not_there() {
     assert_eq!(fs::read(data_dir.registrations()).unwrap(), before);
 }
 
-/// A file that takes what is written and can be cut off, but refuses to have it last: a name of this
-/// thread, shown by the system.
+/// Returns a file that supports writing and truncation but not syncing: this thread's name in
+/// procfs.
 fn unsafe_file() -> File {
     let file = fs::OpenOptions::new()
         .append(true)
@@ -228,7 +228,7 @@ fn what_may_not_last_is_refused_and_the_file_is_written_anew_before_the_next() {
     let all = || ["a", "b", "c"].map(web).to_vec();
     kept.registrations.file = unsafe_file();
     kept.keep(vec![vec![web("d")]], all).unwrap_err();
-    // It may be in the file all the same, in part.
+    // Part of it may have reached the file anyway.
     data_dir.change(|octets| octets.extend_from_slice(b"{\"half"));
     kept.keep(vec![vec![web("e")]], all).unwrap();
     drop(kept);
@@ -243,7 +243,7 @@ fn nothing_is_kept_until_the_file_could_be_written_anew() {
     kept.registrations.file = unsafe_file();
     kept.keep(vec![vec![web("d")]], all).unwrap_err();
     let before = fs::read(data_dir.registrations()).unwrap();
-    // Something is where the new file is to be.
+    // Block the path of the temporary file.
     let place = data_dir.registrations().with_extension("new");
     fs::create_dir(&place).unwrap();
     for _ in 0..3 {

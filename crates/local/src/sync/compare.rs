@@ -1,4 +1,4 @@
-//! Finds where the catalog differs from what this agent knows: anti-entropy.
+//! Anti-entropy: finds where the catalog differs from this agent's state.
 
 use herald_store::catalog::NodeEntry;
 use herald_types::{Check, Node, SERF_HEALTH, SERVERS_SERVICE, Service};
@@ -6,11 +6,11 @@ use herald_types::{Check, Node, SERF_HEALTH, SERVERS_SERVICE, Service};
 use crate::core::Core;
 use crate::pending::DirtyEntries;
 
-/// Everything on this node in which the catalog's `entry` is not what it should be: missing,
-/// different, or unknown to the agent. Entries of other nodes are not even looked at, nor are the
-/// ones that the servers keep on every node.
+/// Returns this node's entries that are missing from the catalog's `entry`, differ from it, or are
+/// unknown to the agent. Ignores other nodes, and the entries that the servers manage on every
+/// node.
 ///
-/// A service that allows others to change its tags takes on the catalog's.
+/// A service that allows tag overrides adopts the catalog's tags.
 pub(super) fn differences(core: &mut Core, node: &Node, entry: Option<&NodeEntry>) -> DirtyEntries {
     adopt_tags(core, entry);
     let mut differences = DirtyEntries::new(usize::MAX);
@@ -62,8 +62,8 @@ fn adopt_tags(core: &mut Core, entry: Option<&NodeEntry>) {
     }
 }
 
-/// Whether a service is in the catalog as its agent has it. What other servers say besides of one of
-/// which the agent has said nothing is theirs.
+/// Returns whether the catalog's service matches the agent's. Passthrough fields that a server
+/// added are ignored if the agent has none.
 fn is_same_service(stored: &Service, own: &Service) -> bool {
     if own.rest.is_none() && stored.rest.is_some() {
         let mut stored = stored.clone();

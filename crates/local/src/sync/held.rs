@@ -1,4 +1,5 @@
-//! Entries for which the catalog had no room: when they are tried again, while all others go on.
+//! Entries that a full catalog rejected. They are retried with backoff while other entries keep
+//! syncing.
 
 use std::time::Duration;
 
@@ -12,29 +13,30 @@ use super::pace;
 use crate::SyncConfig;
 use crate::pending::DirtyEntries;
 
-/// What was refused for want of room.
+/// The entries that were rejected for lack of capacity.
 #[derive(Debug)]
 pub(super) struct DeferredEntries {
     entries: DirtyEntries,
-    /// Why the first of them was refused.
+    /// The error of the first rejection.
     first: Option<MethodError>,
     is_told: bool,
     retry_at: Option<Instant>,
-    /// The next pause before they are tried again.
+    /// The delay before the next retry.
     pause: Duration,
 }
 
-/// What the log is to say.
+/// A change in the catalog's capacity that should be logged.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum News {
-    /// The catalog has no room for so many entries of this node, the first one for this reason.
+    /// The catalog has no capacity for this many entries of this node. The error is that of the
+    /// first.
     Full(usize, MethodError),
-    /// It has taken all of them.
+    /// The catalog has accepted all deferred entries.
     Taken,
 }
 
 impl DeferredEntries {
-    /// None.
+    /// Creates an empty set.
     pub(super) fn new(config: &SyncConfig) -> Self {
         Self {
             entries: DirtyEntries::new(usize::MAX),
@@ -45,7 +47,7 @@ impl DeferredEntries {
         }
     }
 
-    /// Holds what `operation` was to register, which was refused because of `full`.
+    /// Defers the entries of `operation`, which was rejected with the error `full`.
     pub(super) fn hold(&mut self, operation: &Operation, full: MethodError) {
         let Operation::Register(registration) = operation else {
             return;
@@ -62,18 +64,19 @@ impl DeferredEntries {
             .extend(checks.map(|check| check.id.clone()));
     }
 
-    /// When they are to be tried again.
+    /// Returns when to retry the entries.
     pub(super) fn retry_at(&self) -> Option<Instant> {
         self.retry_at
     }
 
-    /// Hands them over to be tried again.
+    /// Takes the entries for a retry.
     pub(super) fn take(&mut self) -> DirtyEntries {
         self.retry_at = None;
         self.entries.take()
     }
 
-    /// Takes note that a round is over.
+    /// Schedules the next retry at the end of a round. Returns an event if there is something to
+    /// log.
     pub(super) fn settle(&mut self, config: &SyncConfig) -> Option<News> {
         let count = self.entries.len() + usize::from(self.entries.node);
         if count == 0 {

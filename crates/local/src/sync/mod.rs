@@ -1,11 +1,11 @@
-//! Brings the catalog in line with what this agent has registered.
+//! Syncs this agent's registrations to the catalog.
 //!
-//! One task gathers what is pending while a write is under way and sends it as one command. Every
-//! so often it compares everything the catalog has for this node (anti-entropy), the less often the
-//! more nodes there are, and soon after a server has joined, which may know nothing of this node.
-//! Failed rounds are repeated with growing pauses; what is pending stays so until the catalog has
-//! it. The log says once that rounds fail, and for which reason, and once that they do no more. What
-//! a full catalog refuses is tried again by itself (`held`).
+//! One task collects the entries that change during a write and sends them as one command.
+//! Periodically it does a full sync (anti-entropy), comparing everything that the catalog has for
+//! this node. Full syncs are less frequent in larger clusters, and one follows soon after a server
+//! joins, since that may know nothing of this node. Failed rounds are retried with exponential
+//! backoff, and entries stay pending until the catalog has them. A failure and the recovery are
+//! each logged once. Entries that a full catalog rejects are retried separately (`held`).
 
 mod compare;
 mod held;
@@ -30,26 +30,27 @@ use super::state::LocalState;
 use super::{Shared, SyncConfig, sleep_until};
 pub use pace::NodeCount;
 
-/// Operations in one command: bounds its size in the log.
+/// Maximum number of operations per command, which bounds its size in the log.
 const OPERATIONS_MAX: usize = 128;
 
-/// Time that an agent has to find a server before the log says that it knows none.
+/// How long an agent may take to find a server before a warning is logged.
 const JOINS: Duration = Duration::from_secs(10);
 
-/// Time that a new cluster has to get its first leader before the log says that it has none. People start
-/// servers by hand, one after the other.
+/// How long a new cluster may take to elect its first leader before a warning is logged. Operators
+/// often start servers by hand, one at a time.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(300);
 
-/// Whether `error` is normal for an agent of this `age` that has not reached the catalog yet.
+/// Returns whether `error` is expected for an agent of this `age` that has not reached the catalog
+/// yet.
 fn is_normal_at_start(error: &MethodError, age: Duration) -> bool {
     match error {
         MethodError::NoServers => age < JOINS,
-        // A client agent gets this error only as the text of a server.
+        // A client agent only receives this error as a string from a server.
         _ => age < BOOTSTRAP_GRACE && error.to_string().ends_with("No cluster leader"),
     }
 }
 
-/// Sends differences to the catalog.
+/// The task that syncs local changes to the catalog.
 pub(super) struct Sync {
     pub(super) shared: Arc<Shared>,
     pub(super) api: Api,
@@ -58,7 +59,7 @@ pub(super) struct Sync {
 }
 
 figures! {
-    /// Counts the writes to the catalog.
+    /// Metrics of catalog syncs.
     pub(super) struct Counts {
         commands: Counter = "local_sync_commands", "Commands sent to the catalog";
         failures: Counter = "local_sync_failures", "Rounds that failed and were repeated";
@@ -66,25 +67,26 @@ figures! {
     }
 }
 
-/// What the log says of failures: not the same thing again and again.
+/// Suppresses repeated log lines for the same failure.
 #[derive(Debug, Default)]
 struct LastFailure(Option<MethodError>);
 
 impl LastFailure {
-    /// A round has failed. Whether that is to be told: it is the first time, or for another reason.
+    /// Records a failed round. Returns whether to log it: it is the first failure, or has a new
+    /// cause.
     fn failure(&mut self, error: &MethodError) -> bool {
         let before = self.0.replace(error.clone());
         before.as_ref() != Some(error)
     }
 
-    /// A round has succeeded. Whether that is to be told: those before have not.
+    /// Records a successful round. Returns whether to log it, because the previous round failed.
     fn success(&mut self) -> bool {
         self.0.take().is_some()
     }
 }
 
 impl Sync {
-    /// Runs for as long as the agent does. The first comparison comes at once.
+    /// Runs until the agent stops. The first full sync starts immediately.
     pub(super) async fn run(self) {
         let begin = clock::now();
         let mut compare_at = begin;
@@ -129,7 +131,7 @@ impl Sync {
         }
     }
 
-    /// Waits after a failure: until then, or until soon after there is another server to ask.
+    /// Waits out the backoff after a failure, or less if a server joins.
     async fn pause(&self, pause: Duration) {
         tokio::select! {
             () = tokio::time::sleep(pace::staggered(pause)) => {}
@@ -139,7 +141,8 @@ impl Sync {
         }
     }
 
-    /// Compares if it is time to, and tells what is pending. Whether it compared.
+    /// Sends the pending entries, after a full comparison if one is due. Returns whether it did a
+    /// full sync.
     async fn round(
         &self,
         compare_at: Instant,
@@ -151,7 +154,8 @@ impl Sync {
             Ok(all) => {
                 self.shared.synced.send_replace(generation);
                 if !all && !compare {
-                    // Most likely the catalog lost the service of a check: a comparison tells.
+                    // The catalog has probably lost the service of a check, which a full sync will
+                    // find.
                     self.shared.core().pending().compare = true;
                     self.shared.sync_wake.notify_one();
                 }
@@ -166,7 +170,8 @@ impl Sync {
         }
     }
 
-    /// What is to be told, the state to tell it from, and the generation that is complete then.
+    /// Returns the entries to send, the state to read them from, and the generation that sending
+    /// them completes.
     async fn gather(&self, compare: bool) -> Result<(DirtyEntries, LocalState, u64), MethodError> {
         let node = self.shared.node.load_full();
         let catalog = if compare {
@@ -194,9 +199,10 @@ impl Sync {
         Ok((work, core.state().clone(), core.generation()))
     }
 
-    /// Whether the catalog took all of it. A refusal of one operation must not hold up the others:
-    /// they are then sent one by one. What may not be told counts as told until the next
-    /// comparison, and what there is no room for is `held`.
+    /// Sends the entries. Returns `false` if the catalog rejected one for a reason that a full sync
+    /// might fix. If a batch is rejected, its operations are sent one by one, so that one cannot
+    /// block the others. Entries that lack permission count as synced until the next full sync, and
+    /// those that exceed the catalog's capacity are deferred.
     async fn tell(
         &self,
         work: &DirtyEntries,
@@ -219,7 +225,7 @@ impl Sync {
                 self.counts.refusals.inc();
                 if refusal.is_full() {
                     held.hold(operation, refusal);
-                    // A change of status must not wait with an entry that needs room.
+                    // A status change must not wait for an entry that needs more capacity.
                     for check in plan::checks_alone(operation) {
                         self.write(&context, &[check]).await?;
                     }
@@ -237,11 +243,12 @@ impl Sync {
         Ok(!refused)
     }
 
-    /// Sends one command, for this machine only. The catalog's reason if it refused it.
+    /// Sends one command, conditional on this machine owning the node. Returns the catalog's error
+    /// if it rejected the command.
     ///
     /// # Errors
-    /// It was not sent, or the node belongs to another agent: then nothing else is written either,
-    /// until that one has gone.
+    /// The command could not be sent, or the node belongs to another agent. In that case nothing
+    /// can be written until that agent is gone.
     async fn write(
         &self,
         context: &RequestContext,

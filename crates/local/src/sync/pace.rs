@@ -1,5 +1,5 @@
-//! When everything is compared with the catalog: the more nodes, the less often, so that servers do
-//! not spend all their time on agents that have nothing to tell.
+//! Schedules full syncs. They are less frequent in larger clusters, so that servers do not spend
+//! all their time on agents without changes.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-/// Up to so many nodes compare in every interval.
+/// The largest cluster that syncs at the base interval.
 const NODES_AT_ONCE: u64 = 128;
-/// Longest time until a comparison after a server has joined.
+/// Maximum delay of the full sync after a server joins.
 const AFTER_SERVER_MAX: Duration = Duration::from_secs(2);
 
-/// A function that gives the current number of nodes. The default gives one.
+/// A function that returns the current number of nodes. The default returns one.
 #[derive(Clone)]
 pub struct NodeCount(Arc<dyn Fn() -> usize + Send + Sync>);
 
 impl NodeCount {
-    /// Asks `count`, which must not wait.
+    /// Wraps `count`, which must not block.
     pub fn new(count: impl Fn() -> usize + Send + Sync + 'static) -> Self {
         Self(Arc::new(count))
     }
 
-    /// The number now.
+    /// Returns the current number of nodes.
     pub fn get(&self) -> usize {
         (self.0)()
     }
@@ -43,23 +43,23 @@ impl fmt::Debug for NodeCount {
     }
 }
 
-/// Time until the next comparison: between one and two intervals of this size of the cluster.
+/// Returns the delay until the next full sync: one to two intervals, scaled by cluster size.
 pub(super) fn next(interval: Duration, nodes: usize) -> Duration {
     staggered(interval.saturating_mul(factor(nodes)))
 }
 
-/// Time until a comparison after a server has joined.
+/// Returns a random delay for the full sync after a server joins.
 pub(super) fn after_server() -> Duration {
     AFTER_SERVER_MAX.mul_f64(rand::rng().random())
 }
 
-/// `duration` and up to as much again, so that many agents do not act together.
+/// Adds up to 100% of random jitter to `duration`, so that agents do not act in lockstep.
 pub(super) fn staggered(duration: Duration) -> Duration {
     duration.saturating_add(duration.mul_f64(rand::rng().random()))
 }
 
-/// How many times longer than the interval comparisons are apart: one more each time the number of
-/// nodes has doubled beyond [`NODES_AT_ONCE`].
+/// Returns the multiplier of the sync interval, which grows by one each time the number of nodes
+/// doubles beyond [`NODES_AT_ONCE`].
 fn factor(nodes: usize) -> u32 {
     let nodes = u64::try_from(nodes).unwrap_or(u64::MAX);
     let doublings = match nodes.checked_next_power_of_two() {

@@ -1,4 +1,4 @@
-//! Turns what the catalog has yet to be told into operations.
+//! Turns pending entries into catalog operations.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,12 @@ use herald_types::{Check, Node, Service, ServiceId};
 use crate::pending::DirtyEntries;
 use crate::state::LocalState;
 
-/// The operations that bring the pending entries in line with `state`. A service and its checks
-/// form one registration, since it must never be answered without them. Checks of services that are in
-/// place go before new services, which may have taken over their ids.
+/// Returns the operations that sync the pending entries with `state`. A service and its checks form
+/// one registration, since it must never be discoverable without them. Checks of existing services
+/// come before new services, which may have taken over their IDs.
 ///
-/// Checks are removed last. A client agent sends the operations one by one, and an instance that a critical
-/// check kept out would else be answered in between, as it was before its change or removal.
+/// Checks are removed last. A client agent sends the operations one by one, so an instance that a
+/// critical check excluded would otherwise briefly appear in answers in its old form.
 pub(super) fn operations(
     node: &Node,
     state: &LocalState,
@@ -57,7 +57,7 @@ pub(super) fn operations(
     operations
 }
 
-/// Gives one operation for each check that `operation` registers together with something else.
+/// Splits out one operation for each check that `operation` registers together with something else.
 pub(super) fn checks_alone(operation: &Operation) -> Vec<Operation> {
     match operation {
         Operation::Register(all) if all.service.is_some() || all.checks.len() > 1 => {

@@ -1,6 +1,7 @@
-//! What reaches the catalog, when, and what is tried again.
+//! Tests of what is synced to the catalog, when, and what is retried.
 //!
-//! Long, since each case needs a node, an API that may refuse, and both sides' state.
+//! Long, because each case needs a node, an API that can reject writes, and the state of both
+//! sides.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use super::*;
 use crate::definition::tests::{service, ttl};
 use crate::{self as local, CheckDefinition, Config, Limits, Local, Report, ServiceDefinition};
 
-/// Longer than any test: what waits for it does not happen.
+/// Longer than any test, so whatever waits this long never happens.
 const NEVER: Duration = Duration::from_secs(3600);
 const SOON: Duration = Duration::from_millis(20);
 
@@ -32,8 +33,8 @@ struct Agent {
     raft_tasks: Tasks,
 }
 
-/// A catalog that may already hold something, with an agent named `n1` whose comparisons with it
-/// come every `interval`.
+/// Starts a catalog with the operations `before` applied, and an agent named `n1` that does a full
+/// sync every `interval`.
 async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
     let (tasks, raft_tasks, metrics) = (Tasks::new(), Tasks::new(), Metrics::new());
     let (writer, reader) = store::open_server();
@@ -76,13 +77,13 @@ async fn start(interval: Duration, before: Vec<Operation>) -> Agent {
         tasks,
         raft_tasks,
     };
-    // The first comparison is over, and the member registered.
+    // Wait until the first full sync is done and the member is registered.
     agent.register("first", &[]).await;
     eventually(|| agent.check("serfHealth").is_some()).await;
     agent
 }
 
-/// A pool of one: a server at `node`.
+/// Returns a member list with one server, at `node`.
 fn members(node: &Node) -> Arc<[Member]> {
     let agent = tags::Agent {
         node: node.name.clone(),
@@ -311,7 +312,7 @@ async fn another_output_alone_does_not_reach_the_catalog_by_comparison() {
     agent.register("web", &[ttl("", 60)]).await;
     agent.report("service:web", Status::Passing, "one").await;
     agent.report("service:web", Status::Passing, "two").await;
-    // A comparison has come by when it has removed this.
+    // Once this is removed, a full sync has run.
     agent.apply(registration("n1", "stray")).await;
     eventually(|| agent.instance("stray").is_none()).await;
     let check = &agent.check("service:web").unwrap().check;
@@ -351,7 +352,7 @@ async fn tags_that_others_may_change_are_taken_on() {
 
 #[tokio::test]
 async fn a_refused_entry_does_not_hold_up_the_others() {
-    // Another node that is alive has this one's name, under another id.
+    // Another live node has this node's name, with a different ID.
     let mut taken = node("n1");
     taken.id = Some(herald_types::NodeId::random());
     let before = Operation::Register(Box::new(Registration {
@@ -447,7 +448,7 @@ async fn a_registration_stands_though_nobody_takes_writes() {
         let state = local.state();
         state.check(&check).map(|local| local.check.status)
     };
-    // The one timer expires it, without any task of its own.
+    // The shared timer expires it; the check has no task of its own.
     tokio::time::sleep(Duration::from_millis(9_700)).await;
     assert_eq!(shown(), Some(Status::Passing));
     tokio::time::sleep(Duration::from_millis(400)).await;
@@ -479,7 +480,7 @@ async fn a_client_agent_without_servers_keeps_its_own_services() {
     };
     local.register_service(definition, false).await.unwrap();
     assert!(local.state().service(&"web".parse().unwrap()).is_some());
-    // It goes on trying, at ever longer intervals: 15 to 30 s in the end.
+    // It keeps retrying with growing backoff, which levels off at 15 to 30 s.
     let failures = || {
         let text = metrics.text();
         let line = text.lines().find_map(|line| {
@@ -532,7 +533,7 @@ async fn a_server_that_joins_is_told_at_once_what_failed_for_want_of_one() {
 
 #[test]
 fn only_what_would_be_refused_again_is_a_refusal() {
-    // A name that looks like a denial is none.
+    // A node name that looks like a denial must not be taken for one.
     let missing = MethodError::Refused(
         catalog::Refusal::MissingService {
             node: "Permission denied".into(),

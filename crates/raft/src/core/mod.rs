@@ -27,26 +27,26 @@ use super::state_machine::StateMachine;
 use super::status::Status;
 use super::types::{Proposal, ServerId, Types};
 
-/// openraft, with this program's state machine.
+/// openraft's node, with herald's state machine.
 pub(super) type Library = openraft::Raft<Types, StateMachine>;
 
-/// Says whether all servers of a cluster can read the time in a command.
+/// Returns whether all servers in the cluster can decode a timestamp in a command.
 type StampRule = Box<dyn Fn(&Status) -> bool + Send + Sync>;
 
-/// The reason why a submitted command has no outcome.
+/// Why a submitted command has no outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SubmitError {
-    /// That server does not lead: nothing was done, and nothing will be.
+    /// The server is not the leader. The command was not applied and never will be.
     NotLeading,
-    /// It may be applied or not.
+    /// The command may or may not be applied.
     Unknown,
-    /// This server has stopped: nothing was done.
+    /// This server has stopped. The command was not applied.
     Stopped,
-    /// This server leads, but its disk is full: nothing was done.
+    /// This server is the leader, but its disk is full. The command was not applied.
     NoRoom,
 }
 
-/// The parts of this server that commands and reads need.
+/// The state of this server that writes and reads need.
 #[derive(Clone)]
 pub(super) struct Core {
     pub(super) id: ServerId,
@@ -57,7 +57,7 @@ pub(super) struct Core {
     pub(super) timers: Timers,
     pub(super) hold: Duration,
     pub(super) deadline: Duration,
-    /// Whether this server is about to leave the cluster for good.
+    /// Whether this server is about to leave the cluster permanently.
     pub(super) leaving: Arc<AtomicBool>,
     pub(super) stamp_rule: Arc<OnceLock<StampRule>>,
     pub(super) log: watch::Receiver<Condition>,
@@ -66,17 +66,18 @@ pub(super) struct Core {
     pub(super) heard: Arc<Mutex<Option<Instant>>>,
 }
 
-/// Where a command or a read goes.
+/// Where to send a command or a read.
 pub(super) enum Destination {
-    /// This server leads.
+    /// This server is the leader.
     Here,
-    /// Another one does.
+    /// Another server is the leader.
     There(ServerId, SocketAddr),
-    /// This server knows no leader.
+    /// No leader is known.
     Nowhere,
 }
 
 impl Core {
+    /// Returns where to send a command or a read, according to the current status.
     pub(super) fn way(&self) -> Destination {
         let status = self.status.borrow();
         if status.leads() {
@@ -96,13 +97,14 @@ impl Core {
         metrics.membership_config.voter_ids().contains(&id)
     }
 
-    /// Whether the log waits for room on the disk.
+    /// Returns whether the log is waiting for disk space.
     pub(super) fn is_full(&self) -> bool {
         *self.log.borrow() == Condition::Full
     }
 
-    /// Appends commands to the log, if this server leads, and waits for their outcomes, at most
-    /// `deadline`. One result each. `reservation` is dropped once openraft has let go of the commands.
+    /// Appends commands to the log if this server is the leader, and waits for their outcomes up to
+    /// the write timeout. Returns one result per command. `reservation` is dropped once openraft
+    /// has released the commands.
     pub(super) async fn submit(
         &self,
         commands: Vec<Bytes>,
@@ -133,7 +135,8 @@ impl Core {
             }
             results
         });
-        // A leader that has lost the others, or whose disk stalls, keeps what it has appended.
+        // A leader that has lost its quorum, or whose disk stalls, still holds what it appended. On
+        // a timeout, keep collecting in the background so that the reservation lasts as long.
         let Ok(mut results) = timeout(self.deadline, &mut collect).await else {
             tracing::debug!("no majority has stored commands in {:?}", self.deadline);
             drop(tokio::runtime::Handle::current().spawn(collect));
@@ -143,23 +146,23 @@ impl Core {
         results
     }
 
-    /// Whether commands get their time here.
+    /// Returns whether this server adds timestamps to commands.
     pub(super) fn stamps(&self) -> bool {
         let status = Arc::clone(&self.status.borrow());
         self.stamp_rule.get().is_some_and(|rule| rule(&status))
     }
 
-    /// Waits until `index` is applied here.
+    /// Waits until `index` is applied locally.
     pub(super) async fn wait_applied(&self, index: Index) {
         let mut applied = self.applied.subscribe();
-        // The sender is in `self`.
+        // Cannot fail: `self` owns the sender.
         drop(applied.wait_for(|applied| *applied >= index).await);
     }
 
-    /// Waits until [`Status::leader_lost`] holds.
+    /// Waits until [`Status::leader_lost`] is true.
     pub(super) async fn leader_lost(&self) {
         let mut status = self.status.subscribe();
-        // The sender is in `self`.
+        // Cannot fail: `self` owns the sender.
         drop(status.wait_for(|status| status.leader_lost).await);
     }
 

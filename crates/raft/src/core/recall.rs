@@ -1,13 +1,14 @@
-//! Whether this server may have forgotten what it once stored.
+//! Stops a server from voting while it may have lost entries that it once acknowledged.
 //!
-//! A server that starts without a log is new, or its damaged log was taken away. In the second case a
-//! majority may have counted on entries that are not here any more, so its vote could elect a leader
-//! that lacks them too. It therefore votes again, and stands for election, only once it has everything
-//! that was committed when it first heard from a leader. Until then a file in the log's directory says
-//! so, so that a restart does not make it forget that as well.
+//! A server that starts without a log is either new, or had a corrupt log removed. In the second
+//! case a majority may have relied on entries that are now gone, and the server's vote could elect
+//! a leader that is missing them too. So it neither votes nor stands for election until it has
+//! everything that was committed when it first heard from a leader. A marker file in the log
+//! directory preserves this across restarts.
 //!
-//! A server that was cut off since the first entry of its cluster cannot be told from a founder: it
-//! gets such a vote, if no leader was heard since the log was taken away.
+//! A server that has been partitioned since its cluster's first entry looks the same as one that is
+//! bootstrapping. It does get a vote, provided that no leader has been heard since the log was
+//! removed.
 
 use std::fs::{self, File};
 use std::io;
@@ -17,14 +18,14 @@ use std::sync::Mutex;
 use crate::lock;
 use crate::types::{LogId, Vote, VoteRequest};
 
-/// The file that is there while something may be missing.
+/// The name of the file that exists while entries may be missing.
 const MARKER: &str = "lacking";
 
-/// Tracks whether this server may lack committed entries.
+/// Tracks whether this server may be missing committed entries.
 #[derive(Debug)]
 pub(crate) struct Recall {
     state: Mutex<State>,
-    /// Is there while something may be missing; `None` where the log is in memory.
+    /// The path of the marker file; `None` for an in-memory log.
     marker: Option<PathBuf>,
 }
 
@@ -32,12 +33,13 @@ pub(crate) struct Recall {
 enum State {
     /// Nothing is missing.
     Whole,
-    /// Something may be; what was committed when a leader was first heard, if one was.
+    /// Entries may be missing. Holds the commit index from the first contact with a leader, if any.
     Lacking(Option<LogId>),
 }
 
 impl Recall {
-    /// Of a server that starts with a log, or without (`fresh`): that lasts once this returns.
+    /// Opens the guard. With `fresh`, meaning that the server has no log, first writes and syncs
+    /// the marker file.
     ///
     /// # Errors
     /// The disk fails.
@@ -63,13 +65,14 @@ impl Recall {
         })
     }
 
-    /// Whether nothing is missing.
+    /// Returns whether no entries are missing.
     pub(crate) fn is_whole(&self) -> bool {
         *lock(&self.state) == State::Whole
     }
 
-    /// Whether the server may vote for this candidate: for the founder of a cluster, in which there
-    /// is nothing to forget yet, if it has not heard of any.
+    /// Returns whether this server may vote for the candidate. Until it has heard from a leader, an
+    /// incomplete server may vote only in a bootstrap election, when there is nothing yet to have
+    /// lost.
     pub(crate) fn may_vote(&self, request: &VoteRequest) -> bool {
         match *lock(&self.state) {
             State::Whole => true,
@@ -78,7 +81,8 @@ impl Recall {
         }
     }
 
-    /// From now on it is a part of a cluster from its beginning; lasts once this returns.
+    /// Durably marks the log as complete, for a server that has been in its cluster since
+    /// bootstrap.
     pub(crate) fn begin(&self) {
         let mut state = lock(&self.state);
         if *state != State::Whole {
@@ -87,15 +91,16 @@ impl Recall {
         }
     }
 
-    /// A leader has said what is committed, and this is what is known here to be so. Whether nothing
-    /// is missing from now on, and was before.
+    /// Compares the leader's commit index with the local one. Returns `true` if the log has just
+    /// become complete.
     pub(crate) fn hear(&self, vote: &Vote, committed: Option<LogId>, here: Option<LogId>) -> bool {
         let mut state = lock(&self.state);
         let State::Lacking(wanted) = &mut *state else {
             return false;
         };
-        // A new leader does not know yet how much is committed.
+        // A new leader's commit index is reliable only once it has committed an entry of its own.
         let knows = committed.filter(|committed| committed.leader_id == vote.leader_id);
+        // Keep the first target. This server cannot have lost anything committed after it.
         *wanted = wanted.or(knows);
         let whole = wanted.is_some() && here >= *wanted;
         if whole {
@@ -105,7 +110,8 @@ impl Recall {
         whole
     }
 
-    /// If this fails, the server abstains for longer than it need after the next start.
+    /// Removes the marker. On failure, the server merely abstains for longer than necessary after a
+    /// restart.
     fn unmark(&self) {
         let Some(marker) = &self.marker else { return };
         if let Err(error) = fs::remove_file(marker).and_then(|()| sync_names(marker)) {
@@ -114,7 +120,7 @@ impl Recall {
     }
 }
 
-/// Has a server that does not run take what is in `directory` for everything that there is.
+/// Removes the marker of a stopped server, so that it treats the log in `directory` as complete.
 ///
 /// # Errors
 /// The disk fails.
@@ -126,7 +132,7 @@ pub(crate) fn forget_lack(directory: &Path) -> io::Result<()> {
     sync_names(&marker)
 }
 
-/// Has the names in the file's directory last.
+/// Syncs the directory that contains `file`.
 fn sync_names(file: &Path) -> io::Result<()> {
     match file.parent() {
         Some(directory) => File::open(directory)?.sync_all(),
@@ -154,13 +160,13 @@ mod tests {
         recall.may_vote(&VoteRequest::new(vote, Some(last)))
     }
 
-    /// The leader of the second term says what is committed, and this is known here to be so.
+    /// Reports the commit index of the leader of term 2, along with the local one.
     fn hears(recall: &Recall, committed: LogId, here: LogId) -> bool {
         let leads = Vote::new_committed(2, LEADER);
         recall.hear(&leads, Some(committed), Some(here))
     }
 
-    /// Restarts a server, with a log by now.
+    /// Simulates a restart, now with a log.
     fn again(directory: &Directory) -> Recall {
         Recall::open(Some(&directory.0), false).unwrap()
     }
@@ -171,11 +177,11 @@ mod tests {
         let recall = Recall::open(Some(&directory.0), true).unwrap();
         assert!(votes_for(&recall, at(0, 0)));
         assert!(!votes_for(&recall, at(2, 5)));
-        // A new leader does not know what is committed.
+        // A new leader does not know the commit index yet.
         assert!(!hears(&recall, at(1, 5), at(1, 5)));
         assert!(!hears(&recall, at(2, 7), at(1, 5)));
         assert!(!votes_for(&recall, at(0, 0)), "there is a cluster");
-        // More is committed meanwhile, which is nothing that it could have forgotten.
+        // More has been committed since, but this server cannot have lost that.
         assert!(hears(&recall, at(2, 9), at(2, 7)));
         assert!(recall.is_whole() && votes_for(&recall, at(2, 5)));
         assert!(again(&directory).is_whole());

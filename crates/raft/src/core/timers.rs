@@ -1,4 +1,4 @@
-//! How long openraft waits, and how much it takes at once.
+//! The timeouts and batch sizes given to openraft.
 
 use std::time::Duration;
 
@@ -6,30 +6,31 @@ use openraft::{Config, SnapshotPolicy};
 
 use crate::Compaction;
 
-/// Heartbeats of a leader, in ms.
+/// The leader's heartbeat interval, in ms.
 const HEARTBEAT: u64 = 100;
-/// A follower begins an election once it has not heard from a leader for the lease and a random part
-/// of the time between these two on top, 600 to 800 ms in all. A vote may also take that long, since
-/// voters sync it first. In ms.
+/// The minimum election timeout, in ms. A follower starts an election after silence for the lease
+/// plus a random time between this and the lease: 600 to 800 ms in total. A vote may take that long
+/// too, since voters sync it first.
 const ELECTION_MIN: u64 = 200;
-/// Also the lease: for so long after a heartbeat that a majority has answered the leader may serve
-/// reads on its own, and no server of that majority votes for another one. In ms.
+/// The maximum election timeout and the leader lease, in ms. For this long after a majority has
+/// acknowledged a heartbeat, the leader may serve reads alone, and no server in that majority votes
+/// for another.
 const LEASE: u64 = 400;
-/// At least so many entries leave the log at a time.
+/// The minimum number of entries purged from the log at a time.
 const PURGE_ENTRIES: u64 = 1_024;
 
-/// The times of one server.
+/// A server's Raft timings.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timers {
-    /// Between two heartbeats.
+    /// The interval between heartbeats.
     pub(crate) heartbeat: Duration,
-    /// How long the leader may trust that it leads.
+    /// How long the leader may assume that it is still the leader.
     pub(crate) lease: Duration,
-    /// Longest wait of a follower for the next heartbeat.
+    /// The longest that a follower waits for the next heartbeat.
     pub(crate) silence: Duration,
 }
 
-/// `time` for `performance.raft_multiplier`: 1 to 5 are the same, 6 to 10 are longer.
+/// Scales `time` by `performance.raft_multiplier`: 1 to 5 leave it unchanged, 6 to 10 lengthen it.
 fn scaled(time: u64, multiplier: u8) -> u64 {
     time * u64::from(multiplier.clamp(5, 10)) / 5
 }
@@ -45,7 +46,7 @@ impl Timers {
     }
 }
 
-/// openraft's configuration.
+/// Builds openraft's configuration.
 pub(crate) fn config(multiplier: u8, compaction: Compaction) -> Config {
     Config {
         cluster_name: "herald".to_owned(),
@@ -53,8 +54,8 @@ pub(crate) fn config(multiplier: u8, compaction: Compaction) -> Config {
         election_timeout_min: scaled(ELECTION_MIN, multiplier),
         election_timeout_max: scaled(LEASE, multiplier),
         enable_pre_vote: Some(true),
-        // A leader that hears from no majority for so long is silent for as long, so that one that
-        // can be heard but not hear does not keep the others from an election.
+        // A leader that hears from no majority for this long stays silent for as long, so that one
+        // that can send but not receive does not prevent an election.
         quorum_loss_probe_interval: Some(2 * scaled(LEASE, multiplier)),
         // A snapshot of a million instances takes seconds to send and to read.
         install_snapshot_timeout: 300_000,
@@ -64,12 +65,12 @@ pub(crate) fn config(multiplier: u8, compaction: Compaction) -> Config {
         max_in_snapshot_log_to_keep: compaction.kept,
         purge_batch_size: compaction.entries.min(PURGE_ENTRIES),
         replication_lag_threshold: 2 * compaction.entries,
-        // A leader that comes back has not stored all that it had sent: were it to lead on without an
-        // election, it would give positions a second time that others have filled.
+        // A restarted leader may not have stored everything that it had sent. Without an election,
+        // it would reuse indexes that followers have already filled.
         enable_leader_restore: Some(false),
-        // A server whose log was taken away begins anew: see `recall`.
+        // A server whose log was removed starts over. The vote guard makes that safe.
         allow_log_reversion: Some(true),
-        // A server that comes back is heard soon.
+        // Keep the backoff short, so that a returning server is contacted soon.
         backoff: "50ms 100ms 200ms ...300ms".to_owned(),
         ..Config::default()
     }

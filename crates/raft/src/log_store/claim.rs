@@ -1,6 +1,6 @@
-//! The directory of a log, taken for this process.
+//! The exclusive lock on a log directory.
 //!
-//! **Invariant**: one process has it; the system releases it with the process.
+//! **Invariant**: only one process holds the lock. The OS releases it when the process exits.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 
 use super::error::{OpenError, refused};
 
-/// The name of the file.
+/// The name of the log file.
 pub(super) const FILE: &str = "log.redb";
 
-/// A directory that is this process's, whose log is not open yet.
+/// A directory that this process has locked, before its log is opened.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(super) directory: PathBuf,
@@ -19,7 +19,7 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Takes `directory`, which is made if there is none.
+    /// Locks `directory`, creating it if necessary.
     ///
     /// # Errors
     /// [`OpenError`].

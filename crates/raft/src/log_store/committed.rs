@@ -1,8 +1,9 @@
-//! How far the log is committed, in a file beside it.
+//! Stores the commit index in a file next to the log.
 //!
-//! The log itself says so a few times a second only. Written here at once, though without a sync, it
-//! survives the death of the process: the restarted server applies all that it had answered for, and
-//! no index goes back. What a power failure leaves of it is checked, and no more than a hint.
+//! The log itself records it only a few times a second. This file is written immediately, without a
+//! sync, so it survives a process crash: the restarted server applies everything that it had
+//! acknowledged, and no index goes back. After a power failure its content is verified, and is only
+//! a hint.
 
 use std::fs::File;
 use std::io;
@@ -13,20 +14,21 @@ use crate::types::LogId;
 
 use super::record::{decode, encode, seal, unseal};
 
-/// The name of the file, and the key of what is in it.
+/// The name of the file, which is also the key of its checksum.
 const NAME: &str = "decided";
-/// Longest content.
+/// Maximum size of the content.
 const OCTETS_MAX: usize = 256;
 
-/// The open file.
+/// The open commit index file.
 #[derive(Debug)]
 pub(super) struct CommitFile(File);
 
 impl CommitFile {
-    /// Opens it in `directory`, or makes it, and reads what it says; nothing where that is damaged.
+    /// Opens or creates the file in `directory`. Also returns the stored commit index, unless it is
+    /// corrupt.
     ///
     /// # Errors
-    /// The system refuses.
+    /// The file cannot be opened or read.
     pub(super) fn open(directory: &Path) -> io::Result<(Self, Option<LogId>)> {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false);
@@ -39,8 +41,8 @@ impl CommitFile {
         Ok((Self(file), position))
     }
 
-    /// Says that the log is committed up to `position`. A disk that refuses is no reason to stop: the
-    /// log says so too, a little later.
+    /// Records that the log is committed up to `position`. A failure is not fatal, since the log
+    /// records the same shortly afterwards.
     pub(super) fn write(&self, position: &LogId) {
         let content = seal(NAME.as_bytes(), encode(position));
         if let Err(error) = self.0.write_all_at(&content, 0) {
@@ -49,11 +51,11 @@ impl CommitFile {
     }
 }
 
-/// What `told` means for a log that ends with `last`, where `found` is the entry of that index if it
-/// is there.
+/// Returns how much of a stored commit index the log confirms. `last` is the log's last entry, and
+/// `found` is its entry at the stored index, if any.
 ///
-/// The end of the log may be missing that was committed, but not lasting here: then all that is there
-/// is committed if one leader wrote both, since what a leader writes follows each other.
+/// The log may be missing a tail that was committed but not yet durable here. All of the log is
+/// then committed if the same leader wrote both entries, since a leader's entries are contiguous.
 pub(super) fn confirmed(told: LogId, found: Option<LogId>, last: Option<LogId>) -> Option<LogId> {
     let last = last?;
     if told.index <= last.index {
@@ -114,10 +116,10 @@ mod tests {
         // The entry is there.
         let (told, last) = (at(2, 7), Some(at(2, 9)));
         assert_eq!(confirmed(told, Some(at(2, 7)), last), Some(told));
-        // Another entry is there: it was about to be overwritten.
+        // A different entry is there, which was about to be overwritten.
         assert_eq!(confirmed(told, Some(at(1, 7)), last), None);
         assert_eq!(confirmed(told, None, last), None);
-        // The end is missing.
+        // The tail is missing.
         assert_eq!(confirmed(at(2, 12), None, last), last);
         assert_eq!(confirmed(at(3, 12), None, last), None);
         assert_eq!(confirmed(told, None, None), None);

@@ -1,4 +1,4 @@
-//! Whether a log can be used, and whether it will be again.
+//! The status of a log, and classification of disk errors.
 
 use std::io;
 use std::path::Path;
@@ -10,40 +10,40 @@ use nix::sys::statvfs::statvfs;
 /// Whether a log can be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Condition {
-    /// It can.
+    /// The log is usable.
     Open,
-    /// The disk is full. What is appended waits until there is room, and then lasts.
+    /// The disk is full. Appends wait until there is space, and then become durable.
     Full,
-    /// A write failed, for this reason. The file is closed, and may be opened again.
+    /// A write failed, for this reason. The file is closed and may be reopened.
     Failed(Arc<str>),
-    /// The last handle is gone, or the agent stops. The file is closed.
+    /// The last handle was dropped, or the agent is shutting down. The file is closed.
     Closed,
 }
 
 impl Condition {
-    /// Whether it can never be used again.
+    /// Returns whether the log is permanently unusable.
     pub(crate) fn is_over(&self) -> bool {
         matches!(self, Self::Failed(_) | Self::Closed)
     }
 }
 
-/// Whether it is for want of room that a write has failed.
+/// Returns whether `error` means that the disk or the quota is full.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded)
 }
 
-/// Whether the process or the system has run out of descriptors or memory. That passes, and damages
-/// nothing.
+/// Returns whether the process or the system has run out of file descriptors or memory, which is
+/// transient and corrupts nothing.
 pub(crate) fn is_exhausted(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw);
     matches!(errno, Some(Errno::EMFILE | Errno::ENFILE | Errno::ENOMEM))
 }
 
-/// Octets that are free on the disk that `path` is on.
+/// Returns the free bytes on the file system that contains `path`.
 ///
 /// # Errors
-/// The system does not tell.
+/// `statvfs` failed.
 pub(crate) fn room(path: &Path) -> io::Result<u64> {
     let disk = statvfs(path)?;
     Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))

@@ -1,7 +1,7 @@
-//! The log in a redb file: what one transaction writes, and what an open finds.
+//! Stores the log in a redb file: writes transactions, and verifies the file on open.
 //!
-//! A torn tail cannot exist: a transaction is in the file as a whole or not at all. So whatever
-//! does not read as it was written is damage, and is told as such; nothing is dropped in silence.
+//! Transactions are atomic, so a torn tail cannot occur. Anything that does not read back as
+//! written is therefore reported as corruption, and nothing is silently dropped.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -29,40 +29,41 @@ use super::window::Window;
 const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 const FORMAT_KEY: &str = "format";
 
-/// Memory for pages of the file. What others still need is in [`Window`]; old entries are rare.
+/// Size of redb's page cache. Entries that followers still need are in [`Window`], and old ones are
+/// rarely read.
 const CACHE_OCTETS_MAX: usize = 16 << 20;
 
-/// One change of what the file holds. Order counts.
+/// One change to the file. Changes must be applied in order.
 #[derive(Debug)]
 pub(super) enum Change {
-    /// Further entries.
+    /// Appends entries.
     Append(Vec<Entry>),
-    /// Entries from this index on go.
+    /// Removes the entries from this index onwards.
     Truncate(u64),
-    /// A fact is another.
+    /// Updates a metadata value.
     Fact(Fact),
 }
 
-/// The open file. Once [`Disk::close`]d, everything fails.
+/// The open log file. After [`Disk::close`], every operation fails.
 #[derive(Debug)]
 pub(super) struct Disk {
     pub(super) path: PathBuf,
     open: RwLock<Option<Open>>,
-    /// Keeps the committed position until a transaction does; a power failure may lose it.
+    /// Holds the commit index until a transaction records it. A power failure may lose it.
     pub(super) committed: CommitFile,
 }
 
-/// The database goes before the lock does.
+/// The database and the directory lock. Field order matters: the database must be dropped first.
 #[derive(Debug)]
 struct Open {
-    /// `None` between two attempts to open it again.
+    /// `None` between attempts to reopen it.
     database: Option<Database>,
     _lock: File,
 }
 
 impl Disk {
-    /// Opens `log.redb` in a directory, or makes it, and reads all of it once: every value is
-    /// checked, and every index follows the one before it.
+    /// Opens or creates `log.redb` in the locked directory and reads all of it, verifying every
+    /// checksum and that the indexes are contiguous.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -77,7 +78,7 @@ impl Disk {
             let window = scan(&database, &path, recent_max, told)?;
             Ok((database, window))
         };
-        // redb may panic over a file that another program has changed.
+        // redb may panic on a file that another program has modified.
         let opened = catch_unwind(AssertUnwindSafe(read));
         let (database, window) = opened.unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -96,13 +97,13 @@ impl Disk {
         Ok((disk, window))
     }
 
-    /// Writes `changes` in this order, and removes up to `remove_max` of the entries before
-    /// `keep_from`, all in one transaction. Once this returns they last. Whether more are to be
+    /// Applies `changes` in order and removes a limited number of the entries before `keep_from`,
+    /// in one transaction that is durable on return. Returns whether more entries remain to be
     /// removed.
     ///
     /// # Errors
-    /// The disk is full, or fails. Whether the changes last is not known until it is opened again;
-    /// no further write succeeds before.
+    /// The disk is full or failed. Whether the changes are durable is unknown until the file is
+    /// reopened, and no write succeeds before then.
     pub(super) fn write(
         &self,
         changes: &[Change],
@@ -112,35 +113,36 @@ impl Disk {
         self.with(|database| guarded(|| write(database, changes, keep_from, remove_max)))
     }
 
-    /// A view of the file as it is now.
+    /// Returns a read snapshot of the file.
     ///
     /// # Errors
-    /// It is closed, or has failed.
+    /// The file is closed or has failed.
     pub(super) fn view(&self) -> io::Result<View> {
         let transaction = self.with(|database| database.begin_read().map_err(io_error))?;
         let path = self.path.clone();
         Ok(View { transaction, path })
     }
 
-    /// Runs `work` on the database, unless that is closed.
+    /// Runs `work` on the database, unless it is closed.
     fn with<T>(&self, work: impl FnOnce(&Database) -> io::Result<T>) -> io::Result<T> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         let database = open.as_ref().and_then(|open| open.database.as_ref());
         work(database.ok_or_else(closed)?).map_err(|error| named(&self.path, &error))
     }
 
-    /// Opens the file again after a write has failed: all that lasted before is there, and what was
-    /// to be written is there as a whole or not at all.
+    /// Reopens the file after a failed write. Everything that was durable is still there, and the
+    /// failed write is there either completely or not at all.
     ///
     /// # Errors
-    /// It cannot be opened, or not yet: the kind is [`ResourceBusy`](io::ErrorKind::ResourceBusy)
-    /// while a [`View`] of it is left, and that of a full disk while there is no room to recover.
+    /// The file cannot be opened, or not yet. The kind is
+    /// [`ResourceBusy`](io::ErrorKind::ResourceBusy) while a [`View`] of it exists, and that of a
+    /// full disk while there is no space for recovery.
     pub(super) fn reopen(&self) -> io::Result<()> {
         let failed = self.exchange(None)?;
         // Repair outside the lock, so that readers of older entries do not wait.
         let reopened = guarded(|| {
             drop(failed);
-            // After a failed sync the page cache may have what the disk has not.
+            // After a failed sync, the page cache may hold data that is not on the disk.
             let advice = PosixFadviseAdvice::POSIX_FADV_DONTNEED;
             posix_fadvise(File::open(&self.path)?, 0, 0, advice).map_err(io::Error::from)?;
             Ok(settings().open(&self.path))
@@ -151,7 +153,7 @@ impl Disk {
                 Err(named(&self.path, &io::ErrorKind::ResourceBusy.into()))
             }
             Err(error) => match io_error(error) {
-                // The path would replace the error number, by which the caller knows to retry.
+                // Adding the path would lose the OS error code, which tells the caller to retry.
                 error if is_exhausted(&error) => Err(error),
                 error => Err(named(&self.path, &error)),
             },
@@ -164,7 +166,7 @@ impl Disk {
         Ok(std::mem::replace(&mut open.database, database))
     }
 
-    /// Closes the file, so that it can be opened again.
+    /// Closes the file and releases its lock, so that it can be reopened.
     pub(super) fn close(&self) {
         let open = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
         *open = None;
@@ -181,7 +183,8 @@ fn settings() -> Builder {
     builder
 }
 
-/// Opens the database, which checks all its pages; a new one gets its name once it is whole.
+/// Opens the database and verifies all its pages. A new one is created under a temporary name and
+/// renamed once complete.
 fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
     let io = |source| refused(path, source);
     let mut builder = settings();
@@ -206,7 +209,7 @@ fn open_file(directory: &Path, path: &Path) -> Result<Database, OpenError> {
     Ok(database)
 }
 
-/// Writes the tables and the format of a new file.
+/// Creates the tables and records the format of a new file.
 fn found(database: &Database) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     transaction.open_table(ENTRIES)?;
@@ -217,7 +220,7 @@ fn found(database: &Database) -> Result<(), redb::Error> {
     Ok(transaction.commit()?)
 }
 
-/// Reads and checks all that is there.
+/// Reads and verifies the whole log.
 fn scan(
     database: &Database,
     path: &Path,
@@ -243,6 +246,8 @@ fn scan(
         }
         let appended = window.append(entry);
         appended.map_err(|error| damaged(path, &format!("entry {index}: {error}")))?;
+        // Everything read from disk is durable, so the window may evict it to stay within its
+        // limit.
         window.set_durable(u64::MAX);
     }
     let confirmed = committed.and_then(|committed| confirmed(committed, found, window.last));
@@ -306,7 +311,7 @@ fn write(
         Change::Fact(fact) => Some(fact),
         Change::Append(_) | Change::Truncate(_) => None,
     });
-    // Most transactions have entries only, and each table that is opened has its part in a commit.
+    // Most transactions contain only entries, and each opened table adds to the cost of the commit.
     if let Some(first) = facts.next() {
         let mut table = transaction.open_table(FACTS)?;
         for fact in std::iter::once(first).chain(facts) {
@@ -319,8 +324,8 @@ fn write(
     Ok(more)
 }
 
-/// Removes entries before `keep_from`, in portions: a great purge must not hold up what waits.
-/// Whether there are more.
+/// Removes a limited number of the entries before `keep_from`, so that a large purge does not delay
+/// queued writes. Returns whether more remain.
 fn remove(
     entries: &mut Table<'_, u64, &[u8]>,
     keep_from: u64,

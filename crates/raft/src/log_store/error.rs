@@ -1,4 +1,4 @@
-//! Failures of the log's file, as the operator reads them.
+//! Errors of the log file, worded for operators.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -9,21 +9,21 @@ use super::record::FORMAT;
 /// Failure to open a log. Nothing changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The system refuses the directory or the file.
+    /// The directory or the file cannot be accessed.
     #[error("cannot open the log {path}: {source}")]
     Io {
-        /// What was to be opened.
+        /// The path that was being opened.
         path: PathBuf,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another process has it.
+    /// Another process has locked the log.
     #[error("the log {path} is in use by another process")]
     InUse {
         /// The file.
         path: PathBuf,
     },
-    /// A later build wrote it.
+    /// A newer build wrote the log.
     #[error("the log {path} has format {found}, this build knows {FORMAT}: start a newer build")]
     Newer {
         /// The file.
@@ -31,7 +31,7 @@ pub enum OpenError {
         /// Its format.
         found: u16,
     },
-    /// The file does not hold what was written.
+    /// The file is corrupt.
     #[error(
         "the log {path} is damaged: {reason}; {}",
         remedy(path.parent().unwrap_or(path))
@@ -42,12 +42,12 @@ pub enum OpenError {
         /// What is wrong.
         reason: String,
     },
-    /// The system refuses the thread that writes.
+    /// The writer thread could not be spawned.
     #[error("cannot start a thread: {0}")]
     Thread(#[source] io::Error),
 }
 
-/// Tells the operator what to do when the log is lost.
+/// Returns the instructions for an operator whose log is lost.
 pub(crate) fn remedy(directory: &Path) -> String {
     format!(
         "move the directory {} away and start again: the server then begins anew, gets everything \
@@ -63,7 +63,7 @@ pub(super) fn damaged(path: &Path, reason: &str) -> OpenError {
     }
 }
 
-/// Translates an error of redb for the operator.
+/// Converts a redb error to an `OpenError`.
 pub(super) fn classify(path: &Path, error: impl Into<redb::Error>) -> OpenError {
     use io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
     let path = path.to_owned();
@@ -85,20 +85,20 @@ pub(super) fn io_error(error: impl Into<redb::Error>) -> io::Error {
     }
 }
 
-/// Makes a system error one of the log at `path`.
+/// Wraps an OS error on the log at `path`.
 pub(super) fn refused(path: &Path, source: io::Error) -> OpenError {
     let path = path.to_owned();
     OpenError::Io { path, source }
 }
 
-/// Runs `work`, and turns a panic of redb into an error.
+/// Runs `work`, turning a panic in redb into an error.
 pub(super) fn guarded<T>(work: impl FnOnce() -> Result<T, redb::Error>) -> io::Result<T> {
     let done = catch_unwind(AssertUnwindSafe(work));
     let done = done.map_err(|_| io::Error::other("the database panicked"))?;
     done.map_err(io_error)
 }
 
-/// Adds the path of the log to an error.
+/// Adds the log's path to an error.
 pub(super) fn named(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("log {}: {error}", path.display()))
 }

@@ -1,4 +1,4 @@
-//! The facts that the log keeps beside its entries, each once, under its name.
+//! The metadata that the log stores alongside its entries, as named values.
 
 use bytes::Bytes;
 
@@ -6,23 +6,24 @@ use crate::types::{LogId, ServerId, Vote};
 
 use super::record::{RecordError, decode, encode, field};
 
-/// Declares each fact: its key on disk, its field in [`Facts`], and its [`Fact`].
+/// Declares each metadata value: its key on disk, its field in [`Facts`], and its variant of
+/// [`Fact`].
 macro_rules! facts {
     ($($(#[$doc:meta])* $key:literal $name:ident: $variant:ident($type:ty),)*) => {
-        /// The values that the log keeps beside its entries.
+        /// The values that the log stores alongside its entries.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub(super) struct Facts {
             $($(#[$doc])* pub(super) $name: Option<$type>,)*
         }
 
-        /// A new value for one of the [`Facts`].
+        /// A new value for one field of [`Facts`].
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub(super) enum Fact {
             $($(#[$doc])* $variant($type),)*
         }
 
         impl Fact {
-            /// Gives the key and the octets under which the fact is stored.
+            /// Returns the key and the bytes under which the value is stored.
             pub(super) fn encode(&self) -> (&'static str, Vec<u8>) {
                 match self {
                     $(Self::$variant(value) => ($key, encode(value)),)*
@@ -31,10 +32,10 @@ macro_rules! facts {
         }
 
         impl Facts {
-            /// Reads the fact that is stored under `name`.
+            /// Decodes the value stored under `name`.
             ///
             /// # Errors
-            /// [`RecordError`]: the octets are damaged, or no fact has that name.
+            /// [`RecordError`]: the bytes are corrupt, or the name is unknown.
             pub(super) fn read(&mut self, name: &str, body: &[u8]) -> Result<(), RecordError> {
                 self.set(match name {
                     $($key => Fact::$variant(decode(body)?),)*
@@ -43,7 +44,7 @@ macro_rules! facts {
                 Ok(())
             }
 
-            /// Replaces one fact.
+            /// Replaces one value.
             pub(super) fn set(&mut self, fact: Fact) {
                 match fact {
                     $(Fact::$variant(value) => self.$name = Some(value),)*
@@ -56,13 +57,13 @@ macro_rules! facts {
 facts! {
     /// The leader or candidate that this server has voted for.
     "vote" vote: Vote(Vote),
-    /// The last position known to be committed.
+    /// The last entry known to be committed.
     "committed" committed: Committed(LogId),
     /// The last entry that was removed from the start of the log.
     "purged" purged: Purged(LogId),
-    /// The cluster that this server is in.
+    /// The id of this server's cluster.
     "cluster" cluster: Cluster(u128),
-    /// The server whose log this is.
+    /// The server that owns this log.
     "owner" owner: Owner(ServerId),
     /// A record about snapshots. The format has it, but no server writes it.
     "snapshot" snapshot: Snapshot(Bytes),

@@ -1,12 +1,12 @@
-//! The log and the vote, on disk or in memory.
+//! Stores the Raft log and the vote, on disk or in memory.
 //!
-//! `window` is the log as it was accepted, `disk` the file and `writer` the way from one to the
-//! other; `record` and `facts` say how it looks there. Entries are readable as soon as they are
-//! accepted, and acknowledged once they last. `committed` bridges the time until the log says itself
-//! how far it is committed.
+//! `window` is the in-memory state of the log, `disk` is the file, and `writer` moves changes from
+//! one to the other. `record` and `metadata` define the on-disk format. Entries are readable as
+//! soon as they are accepted, and acknowledged once they are durable. `committed` records the
+//! commit index until the log file does.
 //!
-//! **Invariant**: whatever was acknowledged is there after the power fails.
-//! **Invariant**: what is read is what was written, or an error.
+//! **Invariant**: everything acknowledged survives a power failure.
+//! **Invariant**: a read returns what was written, or an error.
 
 mod claim;
 mod committed;
@@ -51,22 +51,22 @@ pub(super) use self::condition::{Condition, is_full, room};
 pub use self::error::OpenError;
 pub(super) use self::error::remedy;
 
-/// Entries of at most so many octets stay in memory, for followers that are close behind.
+/// Maximum bytes of recent entries cached in memory, for followers that are close behind.
 const RECENT_OCTETS_MAX: usize = 16 << 20;
-/// So much of the log goes into one message to another server, or is read at once.
+/// Maximum bytes of the log in one read, and so in one message to another server.
 const READ_OCTETS_MAX: usize = 1 << 20;
 
-/// Longest wait, after a read has failed, for the reason to be told.
+/// After a failed read, how long to wait for the writer to report the cause.
 const TOLD: Duration = Duration::from_secs(1);
 
-/// The log of one server. Clones are the same; it ends, and its file is closed, after the last one.
+/// A server's Raft log. Clones share it, and the file is closed after the last one is dropped.
 #[derive(Clone, derive_more::Debug)]
 #[debug("LogStore {{ last: {:?}, .. }}", self.last())]
 pub struct LogStore {
     handle: Arc<Handle>,
 }
 
-/// Tells the writer when it goes.
+/// Notifies the writer thread when dropped.
 struct Handle {
     shared: Arc<Shared>,
 }
@@ -78,8 +78,8 @@ impl Drop for Handle {
 }
 
 impl LogStore {
-    /// Opens the log in `directory`, where it is made if there is none; without a directory it is in
-    /// memory. All of it is read and checked: this takes time, and blocks. To be called in a runtime.
+    /// Opens or creates the log in `directory`, or an in-memory log if that is `None`. Blocks while
+    /// it reads and verifies the whole log. Must be called inside a Tokio runtime.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -87,8 +87,8 @@ impl LogStore {
         Self::open_claimed(directory.map(Claim::take).transpose()?, tasks)
     }
 
-    /// Opens the log in a directory that was taken before, so that what is beside the log can be
-    /// read at the same time.
+    /// Opens the log in a directory that is already locked, so that other files in it can be read
+    /// concurrently.
     ///
     /// # Errors
     /// [`OpenError`].
@@ -123,32 +123,33 @@ impl LogStore {
         Ok(Self { handle })
     }
 
-    /// Whether the log can be used. It ends with the first write that fails, unless the disk is just
-    /// full, and so does the consensus around it; once that shows here, it may be opened again.
+    /// Subscribes to the log's status. The first failed write closes the log and stops Raft, unless
+    /// the disk is merely full. Once the status shows that, the log may be reopened.
     pub(super) fn condition(&self) -> watch::Receiver<Condition> {
         self.shared().condition()
     }
 
-    /// Whether there is a log: an entry, even if it is purged. A vote alone makes none: the candidate
-    /// need not be of any cluster. A server without entries holds nothing that another cluster could
-    /// lose, so to take it for free is safe for all data; that it does not help to found two clusters
-    /// at once is looked after where votes are asked for (`network::server`).
+    /// Returns whether the log has ever had an entry, even a purged one. A vote alone does not
+    /// count, since the candidate need not belong to any cluster. A server without entries holds no
+    /// data that a cluster could lose, so it is safe to treat as free. The vote handler
+    /// (`network::server`) keeps it from helping to bootstrap two clusters at once.
     pub(super) fn is_initialized(&self) -> bool {
         self.last().is_some()
     }
 
-    /// Whether this server may have promised anything to a leader: it has voted, or has a log.
+    /// Returns whether this server may have promised anything to a leader: it has voted, or has a
+    /// log.
     pub(super) fn has_promised(&self) -> bool {
         let (vote, last) = self.shared().look(|log| (log.facts.vote, log.last));
         vote.is_some() || last.is_some()
     }
 
-    /// Nothing more comes: what waits is written, then the file is closed.
+    /// Closes the log. Queued changes are written first.
     pub(super) fn end(&self) {
         self.shared().abandon();
     }
 
-    /// The term that this server is in, and the position of the last entry.
+    /// Returns the current term and the index of the last entry.
     pub(super) fn newest(&self) -> Newest {
         self.shared().look(|log| {
             let (vote, last) = (log.facts.vote, log.last);
@@ -158,19 +159,19 @@ impl LogStore {
         })
     }
 
-    /// The leader, according to this server's vote.
+    /// Returns the leader, according to this server's vote.
     pub(super) fn leader(&self) -> Option<ServerId> {
         let vote = self.shared().look(|log| log.facts.vote);
         vote.filter(|vote| vote.committed)
             .map(|vote| vote.leader_id.node_id)
     }
 
-    /// The cluster that this server is in.
+    /// Returns the id of this server's cluster.
     pub(super) fn cluster(&self) -> Option<u128> {
         self.shared().look(|log| log.facts.cluster)
     }
 
-    /// Keeps in which cluster this server is; returns once that lasts.
+    /// Persists the cluster id, returning once it is durable.
     ///
     /// # Errors
     /// The disk fails, or has failed.
@@ -178,20 +179,20 @@ impl LogStore {
         self.shared().set(Fact::Cluster(cluster)).await
     }
 
-    /// Whether there is a log in `directory`.
+    /// Returns whether `directory` contains a log.
     ///
     /// # Errors
-    /// The system does not tell.
+    /// The directory cannot be read.
     pub(super) fn is_in(directory: &Path) -> io::Result<bool> {
         directory.join(claim::FILE).try_exists()
     }
 
-    /// Position of the last entry.
+    /// Returns the id of the last entry.
     pub(super) fn last(&self) -> Option<LogId> {
         self.shared().look(|log| log.last)
     }
 
-    /// Appends an entry; returns once it lasts.
+    /// Appends an entry, returning once it is durable.
     ///
     /// # Errors
     /// The disk fails, or has failed.
@@ -202,12 +203,12 @@ impl LogStore {
         told.await.map_err(io::Error::other)?
     }
 
-    /// The server whose log this is.
+    /// Returns the server that owns this log.
     pub(super) fn owner(&self) -> Option<ServerId> {
         self.shared().look(|log| log.facts.owner)
     }
 
-    /// Keeps whose log this is; returns once that lasts.
+    /// Persists the log's owner, returning once it is durable.
     ///
     /// # Errors
     /// The disk fails, or has failed.
@@ -219,8 +220,8 @@ impl LogStore {
         &self.handle.shared
     }
 
-    /// The entries of `range`, as many as there are; where `octets_max` is reached, the first ones.
-    /// What cannot be read while the disk is full is read once there is room.
+    /// Returns the available entries in `range`, from its start up to the size limit. A read that
+    /// fails because the disk is full is retried once there is space.
     async fn entries(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
         let mut condition = self.condition();
         loop {
@@ -228,7 +229,7 @@ impl LogStore {
                 Ok(entries) => return Ok(entries),
                 Err(error) => error,
             };
-            // The reader may have met the failure before the writer has told of it.
+            // The read may have failed before the writer reported the cause.
             let told = condition.wait_for(|now| *now != Condition::Open);
             match timeout(TOLD, told).await {
                 Ok(Ok(now)) if *now == Condition::Full => {}
@@ -245,14 +246,15 @@ impl LogStore {
         let Some((view, range)) = old else {
             return Ok(recent);
         };
-        // The disk may take its time, which must not hold up the runtime.
+        // Disk reads can be slow, and must not block the runtime.
         let read = tokio::task::spawn_blocking(move || view.entries(range, octets_max));
         let mut entries = read.await.map_err(io::Error::other)??;
         entries.extend(recent);
         Ok(entries)
     }
 
-    /// The entries of `range` in portions; after each, `holds` says whether it counts.
+    /// Streams the entries in `range` in chunks. After each read, the callback checks that the
+    /// chunk is still valid.
     fn portions<'a, E: From<io::Error> + Send + 'a>(
         &'a self,
         range: Range<u64>,
@@ -298,7 +300,8 @@ impl RaftLogReader<Types> for LogStore {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        // Asked after each portion: the vote changes before anything of the old leader is cut off.
+        // Check after each chunk: the vote changes before any of the old leader's entries are
+        // truncated.
         self.portions(half_open(&range), move |log: &Self| {
             match log.shared().look(|log| log.facts.vote) {
                 Some(vote) if vote.committed && vote.leader_id == leader => Ok(()),
@@ -352,7 +355,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn truncate_after(&mut self, position: Option<LogId>) -> io::Result<()> {
-        // Nothing waits for it: what is acknowledged later lasts after it.
+        // No need to wait: changes are written in order, so later acknowledgements cover this one.
         self.shared().change(Waiter::Nobody, |log| {
             Some(Change::Truncate(log.truncate(position)))
         })
@@ -366,7 +369,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 }
 
-/// The indexes of `range`.
+/// Converts `range` to a half-open range.
 fn half_open(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
         Bound::Included(start) => *start,

@@ -1,8 +1,8 @@
-//! How the log looks on disk, octet by octet: nothing here depends on how openraft
-//! serialises its types, so that an update of it cannot change the format.
+//! The on-disk format of the log. It does not depend on how openraft serialises its types, so
+//! upgrading openraft cannot change it.
 //!
-//! All integers are big-endian. A value ends with the crc32c of its key and of all octets before
-//! it, so that a value under another's key is noticed too. Entries are kept by index:
+//! All integers are big-endian. Each value ends with the crc32c of its key and its body, so a value
+//! under the wrong key is detected too. Entries are keyed by index:
 //!
 //! ```text
 //! format u16, term u64, leader u128, kind u8, body, crc32c u32
@@ -13,7 +13,7 @@
 //! address  {4, octets, port u16} or {6, octets, flow u32, scope u32, port u16}
 //! ```
 //!
-//! Facts are kept by name: `{body, crc32c u32}`, the body made here as well.
+//! Metadata is keyed by name and stored as `{body, crc32c u32}`. The body is encoded here as well.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
@@ -24,7 +24,7 @@ use openraft::{EntryPayload, Membership};
 
 use crate::types::{Entry, LogId, Peer, Proposal, ServerId, Vote};
 
-/// The one format of entries that there is.
+/// The current, and only, format version.
 pub(super) const FORMAT: u16 = 1;
 
 const BLANK: u8 = 0;
@@ -35,45 +35,45 @@ const CHECKSUM_OCTETS: usize = 4;
 /// Failure to encode or decode a value of the log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RecordError {
-    /// The octets are not those that were written.
+    /// The bytes differ from those that were written.
     #[error("checksum is {found:08x}, octets give {computed:08x}")]
     Checksum {
-        /// What stands behind the octets.
+        /// The stored checksum.
         found: u32,
-        /// What the octets give.
+        /// The checksum computed from the bytes.
         computed: u32,
     },
-    /// It ends too early.
+    /// The value is truncated.
     #[error("it ends after {0} octets")]
     Short(usize),
-    /// It goes on where it should end.
+    /// The value has trailing bytes.
     #[error("{0} octets follow its end")]
     Long(usize),
-    /// A later build wrote it.
+    /// A newer build wrote the value.
     #[error("format is {0}, this build knows {FORMAT}")]
     Format(u16),
-    /// A field has a value that was never written.
+    /// A field has an invalid value.
     #[error("{field} is {value}")]
     Field {
-        /// Which.
+        /// The name of the field.
         field: &'static str,
-        /// What it holds.
+        /// The value that it holds.
         value: String,
     },
-    /// The servers do not make a membership.
+    /// The membership is invalid.
     #[error("servers: {0}")]
     Servers(String),
-    /// Servers that are too many, or a name too long, to be written.
+    /// There are too many servers, or a name is too long, for the format.
     #[error("{field} is {length} long, at most 65535 can be written")]
     TooLong {
-        /// Which.
+        /// The name of the field.
         field: &'static str,
         /// Its length.
         length: usize,
     },
 }
 
-/// How many octets an entry takes in memory and on disk, near enough for bounds.
+/// Returns the approximate size of an entry in memory and on disk, for enforcing limits.
 pub(super) fn weight(entry: &Entry) -> usize {
     let body = match &entry.payload {
         EntryPayload::Blank => 0,
@@ -83,7 +83,7 @@ pub(super) fn weight(entry: &Entry) -> usize {
     body + 96
 }
 
-/// The octets of `entry`, its index apart.
+/// Encodes `entry`, except for its index, which is the key.
 ///
 /// # Errors
 /// [`RecordError::TooLong`].
@@ -105,10 +105,10 @@ pub(super) fn encode_entry(entry: &Entry) -> Result<Vec<u8>, RecordError> {
     Ok(seal(&entry.log_id.index.to_be_bytes(), octets))
 }
 
-/// The entry at `index`.
+/// Decodes the entry stored at `index`.
 ///
 /// # Errors
-/// [`RecordError`]: these are not the octets of that entry.
+/// [`RecordError`]: the bytes are corrupt or belong to another index.
 pub(super) fn decode_entry(index: u64, octets: &[u8]) -> Result<Entry, RecordError> {
     let mut body = Fields::new(unseal(&index.to_be_bytes(), octets)?);
     match body.field::<u16>()? {
@@ -127,14 +127,14 @@ pub(super) fn decode_entry(index: u64, octets: &[u8]) -> Result<Entry, RecordErr
     Ok(Entry { log_id, payload })
 }
 
-/// Gives the octets of one value.
+/// Encodes one value.
 pub(super) fn encode(value: &impl Field) -> Vec<u8> {
     let mut octets = Vec::with_capacity(32);
     value.put(&mut octets);
     octets
 }
 
-/// Reads the value that [`encode`] wrote.
+/// Decodes a value written by [`encode`].
 ///
 /// # Errors
 /// [`RecordError`].
@@ -144,7 +144,7 @@ pub(super) fn decode<T: Field>(octets: &[u8]) -> Result<T, RecordError> {
     body.end().map(|()| value)
 }
 
-/// A value with a fixed form in the log's file.
+/// A value with a fixed encoding in the log file.
 pub(super) trait Field: Sized {
     fn put(&self, octets: &mut Vec<u8>);
 
@@ -167,7 +167,7 @@ macro_rules! big_endian {
 
 big_endian!(u8, u16, u32, u64, u128);
 
-/// Gives a struct the form of these fields, one after the other.
+/// Encodes a struct as the given fields, in order.
 macro_rules! in_order {
     ($type:ty: $($field:tt),*) => {
         impl Field for $type {
@@ -187,7 +187,7 @@ in_order!(LeaderId<u64, ServerId>: term, node_id);
 in_order!(LogId: leader_id, index);
 in_order!(Vote: leader_id, committed);
 
-/// The only flag is that of a vote.
+/// The only boolean in the format is a vote's `committed` flag.
 impl Field for bool {
     fn put(&self, octets: &mut Vec<u8>) {
         octets.push(u8::from(*self));
@@ -202,7 +202,7 @@ impl Field for bool {
     }
 }
 
-/// All octets up to the end of the value.
+/// Takes all the remaining bytes of the value.
 impl Field for Bytes {
     fn put(&self, octets: &mut Vec<u8>) {
         octets.extend_from_slice(self);
@@ -213,14 +213,14 @@ impl Field for Bytes {
     }
 }
 
-/// `body` and its checksum, as it is kept under `key`.
+/// Appends the checksum to `body`, for storage under `key`.
 pub(super) fn seal(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
     let checksum = checksum(key, &body);
     body.extend(checksum.to_be_bytes());
     body
 }
 
-/// What [`seal`] was given.
+/// Verifies and strips the checksum added by [`seal`].
 ///
 /// # Errors
 /// [`RecordError::Short`] and [`RecordError::Checksum`].
@@ -326,7 +326,7 @@ fn decode_address(body: &mut Fields<'_>) -> Result<SocketAddr, RecordError> {
     }
 }
 
-/// Reads one field after the other; nothing is taken on trust.
+/// Reads fields in sequence, checking every length.
 pub(super) struct Fields<'a> {
     rest: &'a [u8],
     octets: usize,

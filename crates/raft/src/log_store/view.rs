@@ -1,4 +1,4 @@
-//! The file of the log at one instant, for reads of entries that have left memory.
+//! A read snapshot of the log file, for entries that are no longer in memory.
 
 use std::io;
 use std::ops::Range;
@@ -13,18 +13,17 @@ use super::record::{decode_entry, weight};
 
 pub(super) const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 
-/// The file as it was at one instant.
+/// A consistent, read-only view of the file.
 pub(super) struct View {
     pub(super) transaction: ReadTransaction,
     pub(super) path: PathBuf,
 }
 
 impl View {
-    /// The entries of `range`, from its start; at least one, and not more than `octets_max` unless
-    /// the first is longer.
+    /// Reads entries from the start of `range`, up to the size limit but always at least one.
     ///
     /// # Errors
-    /// The disk fails; an entry is damaged, or is not there.
+    /// The disk failed, or an entry is corrupt or missing.
     pub(super) fn entries(&self, range: Range<u64>, octets_max: usize) -> io::Result<Vec<Entry>> {
         guarded(|| self.read(range, octets_max)).map_err(|error| named(&self.path, &error))
     }

@@ -1,8 +1,8 @@
-//! The log as readers see it: its first and last index, its facts, and its most recent entries. In
-//! memory, pure; what has left the window is on disk.
+//! The in-memory state of the log: its first and last index, its metadata, and its most recent
+//! entries. It does no I/O; older entries are on disk.
 //!
-//! **Invariant**: an entry leaves the window only once it lasts on disk; what the window says is
-//! never behind what was accepted.
+//! **Invariant**: an entry leaves the window only once it is durable, and the window reflects every
+//! accepted change.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use crate::types::{Entry, LogId};
 use super::facts::Facts;
 use super::record::weight;
 
-/// An entry does not follow the last one.
+/// An entry's index does not follow the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("index {index} does not follow, {next} does")]
 pub(super) struct NotNext {
@@ -20,37 +20,38 @@ pub(super) struct NotNext {
     next: u64,
 }
 
-/// Where the entries of a range are.
+/// Where the entries of a range are stored.
 #[derive(Debug)]
 pub(super) struct RangePlace {
-    /// Those that are on disk only; empty if there are none.
+    /// The indexes that are only on disk, possibly none.
     pub(super) old: Range<u64>,
-    /// Those that follow.
+    /// The entries after those, from memory.
     pub(super) recent: Vec<Entry>,
 }
 
-/// The log as it was accepted, lasting or not.
+/// The log as accepted, whether or not it is durable yet.
 #[derive(Debug)]
 pub(super) struct Window {
-    /// The values that are kept beside the entries.
+    /// The values stored alongside the entries.
     pub(super) facts: Facts,
-    /// Index of the first entry; that of the next one if there is none. Earlier ones leave the disk.
+    /// Index of the first entry, or of the next one if the log is empty. Earlier entries are
+    /// removed from disk.
     pub(super) first: u64,
-    /// Index of the entry that will follow.
+    /// Index of the next entry.
     next: u64,
-    /// The last entry; the last purged one if there is none after it.
+    /// The last entry, or the last purged one if the log is empty.
     pub(super) last: Option<LogId>,
-    /// The end of the log; how much of it depends on its octets.
+    /// The tail of the log, limited by size.
     recent: VecDeque<Entry>,
     recent_octets: usize,
-    /// `None` where there is no disk, so that everything stays.
+    /// `None` for an in-memory log, which retains everything.
     recent_max: Option<usize>,
-    /// Entries before this index last.
+    /// Entries before this index are durable.
     durable: u64,
 }
 
 impl Window {
-    /// A log without entries.
+    /// Creates a log with no entries.
     pub(super) fn new(facts: Facts, recent_max: Option<usize>) -> Self {
         let first = facts.purged.as_ref().map_or(0, |purged| purged.index + 1);
         Self {
@@ -65,9 +66,9 @@ impl Window {
         }
     }
 
-    /// How far the log is known to be committed, as far as it is here: one that was cut short by a
-    /// snapshot that never got whole is not longer than its entries. Those are committed only if the
-    /// same leader wrote them: others may be about to be overwritten.
+    /// Returns the commit index, limited to the local log. An incomplete snapshot install can leave
+    /// the log shorter than the commit index. Its entries then count as committed only if the same
+    /// leader wrote them, since others may be about to be overwritten.
     pub(super) fn committed(&self) -> Option<LogId> {
         let (committed, last) = (self.facts.committed?, self.last?);
         if committed.index <= last.index && committed <= last {
@@ -79,10 +80,10 @@ impl Window {
         }
     }
 
-    /// Adds an entry to the end. The first one of all may have any index.
+    /// Appends an entry. The very first entry may have any index.
     ///
     /// # Errors
-    /// It does not follow the last one.
+    /// The entry's index does not follow the last one.
     pub(super) fn append(&mut self, entry: Entry) -> Result<(), NotNext> {
         let index = entry.log_id.index;
         if self.is_empty() && self.facts.purged.is_none() {
@@ -99,8 +100,8 @@ impl Window {
         Ok(())
     }
 
-    /// Removes the entries after `position`; all of them if there is none. The index from which on
-    /// they are gone.
+    /// Removes the entries after `position`, or all of them if it is `None`. Returns the first
+    /// removed index.
     pub(super) fn truncate(&mut self, position: Option<LogId>) -> u64 {
         let from = position.map_or(self.first, |position| position.index + 1);
         let from = from.clamp(self.first, self.next);
@@ -118,7 +119,8 @@ impl Window {
         from
     }
 
-    /// Removes the entries up to `position`. Whether it had not come so far yet.
+    /// Removes the entries up to and including `position`. Returns `false` if they were already
+    /// purged.
     pub(super) fn purge(&mut self, position: LogId) -> bool {
         if self.facts.purged.map(|purged| purged.index) >= Some(position.index) {
             return false;
@@ -130,6 +132,7 @@ impl Window {
         {
             self.recent_octets -= weight(&entry);
         }
+        // Purging past the end, as after installing a snapshot, moves the end of the log too.
         if self.next <= self.first {
             self.next = self.first;
             self.last = Some(position);
@@ -138,7 +141,7 @@ impl Window {
         true
     }
 
-    /// All entries before `index` last: those that are too many need not stay.
+    /// Records that all entries before `index` are durable, and evicts those over the memory limit.
     pub(super) fn set_durable(&mut self, index: u64) {
         self.durable = index.min(self.next);
         let Some(recent_max) = self.recent_max else {
@@ -152,9 +155,9 @@ impl Window {
         }
     }
 
-    /// Where the entries of `range` are, as far as there are any; of the recent ones not more than
-    /// `octets_max`, unless the first is longer. They are left out if older ones come first and
-    /// `octets_max` is not the greatest number that there is.
+    /// Locates the available entries in `range`. Returns recent entries up to the size limit, or
+    /// one if it alone is larger. If on-disk entries come first, recent ones are returned only when
+    /// the limit is `usize::MAX`.
     pub(super) fn find(&self, range: &Range<u64>, octets_max: usize) -> RangePlace {
         let end = range.end.min(self.next);
         let start = range.start.clamp(self.first, end.max(self.first));
@@ -182,7 +185,7 @@ impl Window {
         self.first == self.next
     }
 
-    /// Index of the first entry in the window.
+    /// Returns the index of the first entry in memory.
     fn recent_first(&self) -> u64 {
         self.next - self.recent.len() as u64
     }

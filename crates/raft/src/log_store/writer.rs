@@ -1,14 +1,14 @@
-//! The thread that writes the log: all queued changes become one transaction, with one fsync, and are
-//! acknowledged after that. Where there is no disk, everything lasts at once.
+//! The log's writer thread. It batches all queued changes into one transaction with one fsync, then
+//! acknowledges them. An in-memory log acknowledges immediately.
 //!
-//! On ENOSPC the queued changes wait for room: openraft sees only a slow disk, and [`Condition::Full`]
-//! tells the leader to leave the lead to another server. Any other write that fails ends the log:
-//! whether it lasts is not known, and neither the database nor openraft goes on after such an error.
+//! On ENOSPC the queued changes wait for space: openraft sees only a slow disk, and
+//! [`Condition::Full`] makes a leader hand over to another server. Any other failed write closes
+//! the log, because its durability is unknown and neither the database nor openraft can continue.
 //! All waiters get the error, the file is closed, and [`Condition::Failed`] tells the owner that it
-//! can be opened again; what was acknowledged is there.
+//! can be reopened. Everything acknowledged is still there.
 //!
 //! **Invariant**: changes reach the disk in the order in which they were accepted.
-//! **Invariant**: nothing is acknowledged before it lasts.
+//! **Invariant**: nothing is acknowledged before it is durable.
 
 use std::io;
 use std::ops::Range;
@@ -29,28 +29,29 @@ use super::window::Window;
 use crate::lock;
 use crate::types::{Entry, LogId, Types};
 
-/// Entries that may wait for the disk; further appends wait for room.
+/// Maximum entries queued for the disk. Further appends wait.
 const ENTRIES_MAX: usize = 65_536;
-/// Octets that may wait for the disk, unless one append alone has more.
+/// Maximum bytes queued for the disk, unless a single append is larger.
 const OCTETS_MAX: usize = 64 << 20;
-/// How often the position that is committed is written, at most: `committed` has it at once.
+/// Minimum interval between writes of the commit index to the log. The commit file gets it
+/// immediately.
 const COMMITTED_DELAY: Duration = Duration::from_millis(100);
-/// How long after the agent began to stop further changes are still accepted.
+/// How long changes are still accepted after the agent starts to shut down.
 const STOP_DELAY: Duration = Duration::from_millis(500);
-/// How often it is looked whether there is room again.
+/// How often a full disk is checked for free space.
 const ROOM_INTERVAL: Duration = Duration::from_secs(1);
-/// How much room there must be, besides twice what waits: recovery takes some.
+/// Free space required for recovery, in addition to twice the queued bytes.
 const ROOM_OCTETS_MIN: u64 = 8 << 20;
-/// At least so many purged entries leave the disk with a transaction.
+/// A transaction may remove at least this many purged entries from the disk.
 const REMOVE_MIN: usize = 4_096;
 
-/// The party that is told when a change is durable.
+/// Who to notify when a change is durable.
 pub(super) enum Waiter {
-    /// No notice is needed.
+    /// No notification is needed.
     Nobody,
-    /// openraft.
+    /// openraft's callback.
     Flushed(IOFlushed<Types>),
-    /// A caller.
+    /// A caller waiting on a channel.
     Durable(oneshot::Sender<io::Result<()>>),
 }
 
@@ -59,13 +60,13 @@ impl Waiter {
         match self {
             Self::Nobody => {}
             Self::Flushed(callback) => callback.io_completed(result),
-            // The caller may have given up.
+            // The caller may have been cancelled.
             Self::Durable(caller) => drop(caller.send(result)),
         }
     }
 }
 
-/// Entries that are on disk only: a view of it, and which they are.
+/// Entries that are only on disk: a view of the file, and their indexes.
 pub(super) type Older = (View, Range<u64>);
 
 /// The state that the log's users share with the writing thread.
@@ -82,19 +83,19 @@ type Guard<'a> = MutexGuard<'a, State>;
 struct State {
     window: Window,
     queue: Queue,
-    /// When the position that is committed was changed and not written yet.
+    /// Since when the commit index has had an unwritten change.
     committed_since: Option<Instant>,
-    /// Purged entries are on disk still.
+    /// Purged entries may still be on disk.
     removing: bool,
-    /// The last handle is gone.
+    /// The log was closed, or its last handle dropped.
     abandoned: bool,
-    /// When the agent has stopped.
+    /// When the shutdown grace period ends.
     stop_by: Option<Instant>,
-    /// Why nothing is accepted any more.
+    /// Why changes are no longer accepted.
     end: Option<Arc<str>>,
 }
 
-/// The changes that wait for the disk.
+/// The changes waiting to be written.
 #[derive(Default)]
 struct Queue {
     changes: Vec<Change>,
@@ -106,13 +107,13 @@ struct Queue {
 }
 
 impl Shared {
-    /// A log as it was found.
+    /// Creates the shared state for a log that was just opened.
     pub(super) fn new(window: Window, disk: Option<Disk>) -> Self {
         let state = State {
             window,
             queue: Queue::default(),
             committed_since: None,
-            // What was purged shortly before the end may be there still.
+            // Entries purged just before the last shutdown may still be on disk.
             removing: disk.is_some(),
             abandoned: false,
             stop_by: None,
@@ -127,20 +128,20 @@ impl Shared {
         }
     }
 
-    /// Follows whether the log can be used.
+    /// Subscribes to the log's status.
     pub(super) fn condition(&self) -> watch::Receiver<Condition> {
         self.condition.subscribe()
     }
 
-    /// Looks at the log as it was accepted.
+    /// Runs a closure on the in-memory state of the log.
     pub(super) fn look<T>(&self, look: impl FnOnce(&Window) -> T) -> T {
         look(&lock(&self.state).window)
     }
 
-    /// The recent entries of `range`, and the file as it is at this instant for those before them.
+    /// Returns the in-memory entries of `range`, and a view of the file for any before them.
     ///
     /// # Errors
-    /// There are such, and the file is closed.
+    /// Some entries are only on disk, and the file is closed.
     pub(super) fn find(
         &self,
         range: &Range<u64>,
@@ -148,7 +149,7 @@ impl Shared {
     ) -> io::Result<(Vec<Entry>, Option<Older>)> {
         let state = lock(&self.state);
         let found = state.window.find(range, octets_max);
-        // Under the lock: whatever is accepted after this is not in the view.
+        // Open the view under the lock, so that it contains no change accepted later.
         let view = match &self.disk {
             Some(disk) if !found.old.is_empty() => Some((disk.view()?, found.old)),
             _ => None,
@@ -156,13 +157,14 @@ impl Shared {
         Ok((found.recent, view))
     }
 
-    /// Accepts further entries, once there is room for them.
+    /// Accepts entries, waiting until the queue has capacity for them.
     ///
     /// # Errors
-    /// They do not follow, or the log has ended. Nothing changed.
+    /// The indexes are not contiguous, or the log is closed. Nothing changed.
     pub(super) async fn append(&self, entries: Vec<Entry>, waiter: Waiter) -> io::Result<()> {
         let octets = entries.iter().map(weight).sum::<usize>();
         let mut state = self.with_room(octets).await?;
+        // Check the whole batch first, so that an error leaves the window unchanged.
         let indexes = entries.iter().map(|entry| entry.log_id.index);
         let mut following = indexes.clone().zip(indexes.skip(1));
         if let Some((index, next)) = following.find(|(index, next)| index + 1 != *next) {
@@ -181,10 +183,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Accepts what `change` makes of the log; nothing is written if it makes nothing.
+    /// Applies `change` to the window and queues the change that it returns, if any.
     ///
     /// # Errors
-    /// The log has ended. Nothing changed.
+    /// The log is closed. Nothing changed.
     pub(super) fn change(
         &self,
         waiter: Waiter,
@@ -204,10 +206,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Accepts `fact`, and waits until it lasts.
+    /// Updates a metadata value and waits until it is durable.
     ///
     /// # Errors
-    /// The log has ended, or ends with this write.
+    /// The log is closed, or this write fails.
     pub(super) async fn set(&self, fact: Fact) -> io::Result<()> {
         let (caller, told) = oneshot::channel();
         self.change(Waiter::Durable(caller), |window| {
@@ -217,10 +219,10 @@ impl Shared {
         told.await.unwrap_or_else(|_| Err(ended("it has ended")))
     }
 
-    /// Accepts the committed position; a later transaction writes it.
+    /// Records the commit index. A later transaction writes it.
     ///
     /// # Errors
-    /// The log has ended. Nothing changed.
+    /// The log is closed. Nothing changed.
     pub(super) fn set_committed(&self, position: LogId) -> io::Result<()> {
         if let Some(disk) = &self.disk {
             disk.committed.write(&position);
@@ -235,19 +237,19 @@ impl Shared {
         Ok(())
     }
 
-    /// Ends the log: queued changes are written, then the file is closed.
+    /// Closes the log: queued changes are written, then the file is closed.
     pub(super) fn abandon(&self) {
         lock(&self.state).abandoned = true;
         self.work.notify_one();
     }
 
-    /// The agent stops: soon nothing is accepted any more.
+    /// Starts the shutdown grace period, after which no changes are accepted.
     pub(super) fn stop(&self) {
         lock(&self.state).stop_by = Some(clock::monotonic() + STOP_DELAY);
         self.work.notify_one();
     }
 
-    /// Writes until the log ends.
+    /// Runs the writer loop until the log closes.
     pub(super) fn write(&self) {
         let Some(disk) = &self.disk else { return };
         let mut condition = Condition::Closed;
@@ -260,7 +262,7 @@ impl Shared {
                 Err(error) => {
                     tracing::error!("the log takes no more: {error}");
                     condition = Condition::Failed(error.to_string().into());
-                    // Close the file first: a waiter may open it again at once.
+                    // Close the file first, since a waiter may reopen it immediately.
                     self.end(&error.to_string(), disk);
                     queue.tell(&Err(error));
                     break;
@@ -271,8 +273,10 @@ impl Shared {
         self.condition.send_replace(condition);
     }
 
-    /// Writes what has gathered, once there is room for it. Whether more entries are to be removed.
+    /// Writes a batch, waiting for space if the disk is full. Returns whether purged entries remain
+    /// on disk.
     fn write_batch(&self, disk: &Disk, queue: &Queue, keep_from: u64) -> io::Result<bool> {
+        // Remove faster than entries are appended, so that the file stays bounded.
         let remove_max = REMOVE_MIN.max(queue.entries * 2);
         let mut waited = false;
         loop {
@@ -300,16 +304,17 @@ impl Shared {
         }
     }
 
-    /// Waits until there is so much room, and the file is open again.
+    /// Waits until the disk has enough free space and the file has been reopened.
     ///
     /// # Errors
-    /// It cannot be opened, or the log is to end: then `full`, why this waits.
+    /// The file cannot be reopened. If the log is closed meanwhile, returns the original error,
+    /// `full`.
     fn wait_for_room(&self, disk: &Disk, octets: u64, full: io::Error) -> io::Result<()> {
         loop {
             if self.ends_within(ROOM_INTERVAL) {
                 return Err(full);
             }
-            // Where the system does not tell, only a try does.
+            // If the free space is unknown, just try.
             if room(&disk.path).is_ok_and(|room| room < octets) {
                 continue;
             }
@@ -321,7 +326,7 @@ impl Shared {
         }
     }
 
-    /// Waits for so long, or until the log is to end. Whether it is.
+    /// Waits for `time`, or until the log should close. Returns whether it should.
     fn ends_within(&self, time: Duration) -> bool {
         let until = clock::monotonic() + time;
         let mut state = lock(&self.state);
@@ -335,8 +340,8 @@ impl Shared {
         }
     }
 
-    /// Waits for changes to write, and gives them with the first index to keep. `None` once the log is
-    /// to end and nothing is left.
+    /// Waits for changes and returns them with the first index to retain. Returns `None` once the
+    /// log should close and nothing is queued.
     fn next(&self) -> Option<(Queue, u64)> {
         let mut state = lock(&self.state);
         loop {
@@ -358,7 +363,7 @@ impl Shared {
         }
     }
 
-    /// Releases the state until there is work, or `limit` has passed.
+    /// Releases the lock until there is work, or `limit` has passed.
     fn wait<'a>(&self, state: Guard<'a>, limit: Option<Duration>) -> Guard<'a> {
         let Some(limit) = limit else {
             let waited = self.work.wait(state);
@@ -371,11 +376,12 @@ impl Shared {
     fn written(&self, more: bool) {
         let mut state = lock(&self.state);
         state.removing |= more;
+        // Everything is durable except what has been queued since this batch was taken.
         let durable = state.queue.lowest.unwrap_or(u64::MAX);
         state.window.set_durable(durable);
     }
 
-    /// Accepts nothing any more, and tells all that wait.
+    /// Stops accepting changes, closes the file and fails all waiters.
     fn end(&self, reason: &str, disk: &Disk) {
         let queue = {
             let mut state = lock(&self.state);
@@ -387,9 +393,10 @@ impl Shared {
         self.room.notify_waiters();
     }
 
-    /// Waits until `octets` more may wait.
+    /// Waits until the queue has capacity for this many more bytes, and returns the lock.
     async fn with_room(&self, octets: usize) -> io::Result<Guard<'_>> {
         loop {
+            // Register before checking, or a notification in between would be missed.
             let room = self.room.notified();
             {
                 let state = lock(&self.state);
@@ -423,12 +430,12 @@ impl State {
             .map_or(Ok(()), |reason| Err(ended(reason)))
     }
 
-    /// Whether nothing but what waits is to be written any more.
+    /// Returns whether the log should close once the queue is written.
     fn ends(&self, now: Instant) -> bool {
         self.abandoned || self.stop_by.is_some_and(|at| at <= now)
     }
 
-    /// What waits; with the position that is committed only if that is `due`.
+    /// Takes the queued changes, adding the commit index if it is `due`.
     fn take(&mut self, due: bool) -> Queue {
         self.removing = false;
         let mut queue = std::mem::take(&mut self.queue);
@@ -462,7 +469,7 @@ impl Queue {
     }
 }
 
-/// How much room there must be before `queue` is tried again.
+/// Returns the free space needed before `queue` is retried.
 fn room_for(queue: &Queue) -> u64 {
     ROOM_OCTETS_MIN + 2 * queue.octets as u64
 }

@@ -1,4 +1,4 @@
-//! Questions of a follower to the leader, and of a server without a cluster to others.
+//! A follower's requests to the leader, and those of a server without a cluster to other servers.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -17,10 +17,10 @@ use crate::peer::{AskError, Asks};
 use crate::types::{Proposal, ServerId};
 use crate::{FreshError, Identity, ProposeError, lock};
 
-/// Octets of commands in one message, unless one alone has more.
+/// Maximum bytes of commands in one message, unless a single command is larger.
 const COMMANDS_OCTETS: usize = 1 << 20;
 
-/// Asks other servers, the leader on one connection that is kept. Clones share it.
+/// Sends requests to other servers, reusing one connection to the leader. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Ask {
     dialler: Arc<Dialler>,
@@ -35,7 +35,7 @@ impl Ask {
         }
     }
 
-    /// The connection to the leader, wherever that is now.
+    /// Returns the connection to the leader, replacing it if the leader has changed.
     fn leader(&self, id: ServerId, address: SocketAddr) -> Arc<Target> {
         let mut kept = lock(&self.leader);
         if let Some(target) = kept.as_ref().filter(|target| target.id == id) {
@@ -63,6 +63,7 @@ impl Asks for Ask {
             match link.send(&Request::Propose(part)).await {
                 Ok((_, answer)) => answers.push(answer),
                 Err(error) if answers.is_empty() => return Err(error),
+                // Earlier batches were sent, so the outcome is unknown.
                 Err(error) => return Err(AskError::Unknown(error.to_string())),
             }
         }
@@ -91,7 +92,7 @@ impl Asks for Ask {
     ) -> Result<Result<Index, FreshError>, AskError> {
         let target = self.leader(leader, address);
         let link = target.link().await?;
-        // A read changes nothing: it is as if it had not been sent.
+        // A read changes nothing, so any failure can be treated as not sent.
         let answer = link.call(&Request::ReadIndex(consistency)).await;
         match answer.map_err(|error| AskError::NotSent(error.to_string()))? {
             Response::ReadIndex(index) => Ok(index.map(Index)),
@@ -118,7 +119,7 @@ fn unexpected(response: &Response) -> String {
     }
 }
 
-/// Commands in messages of a moderate length.
+/// Splits commands into batches that are limited in both size and count.
 fn parts(commands: Vec<Bytes>) -> Vec<Vec<Proposal>> {
     let mut parts: Vec<Vec<Proposal>> = Vec::new();
     let mut room = 0;

@@ -1,5 +1,5 @@
-//! Messages of which a few octets could ask for much memory, read with bounds: a command or an entry
-//! takes one octet on the wire, and many times that here.
+//! Bounded deserialisers for messages in which a few bytes could demand a lot of memory. A command
+//! or an entry can take one byte on the wire and many times that when decoded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,14 +11,14 @@ use serde::{Deserialize, Deserializer};
 
 use crate::types::{AppendRequest, Entry, LogId, Peer, Proposal, SERVERS_MAX, ServerId, Vote};
 
-/// Commands in one message.
+/// Maximum commands in one message.
 pub(super) const COMMANDS_MAX: usize = 512;
-/// Entries in one message.
+/// Maximum entries in one message.
 pub(super) const ENTRIES_MAX: usize = 4_096;
-/// Sets of voters that an entry may have: two while the servers change.
+/// Maximum voter sets in a membership entry. Joint consensus uses two.
 const SETS_MAX: usize = 16;
 
-/// Reads the commands of a follower.
+/// Deserialises the commands that a follower forwards.
 ///
 /// # Errors
 /// There are too many.
@@ -26,10 +26,10 @@ pub(super) fn commands<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Proposa
     Few::<_, COMMANDS_MAX>::deserialize(from).map(|few| few.0)
 }
 
-/// Reads the entries of a leader, from the octets that openraft's own type gives.
+/// Deserialises an append request, in the format in which openraft's own type serialises it.
 ///
 /// # Errors
-/// There are too many, or an entry names voters without addresses.
+/// There are too many entries, or a membership names voters without addresses.
 pub(super) fn append<'de, D: Deserializer<'de>>(from: D) -> Result<AppendRequest, D::Error> {
     let append = Append::deserialize(from)?;
     let entries = append.entries.0.into_iter().map(WireEntry::validate);
@@ -56,7 +56,7 @@ struct WireEntry {
     payload: Payload,
 }
 
-/// The variants of [`EntryPayload`], in their order.
+/// The variants of [`EntryPayload`], in the same order.
 #[derive(Deserialize)]
 enum Payload {
     Blank,
@@ -67,7 +67,7 @@ enum Payload {
 #[derive(Deserialize)]
 struct Servers {
     sets: Few<Few<ServerId, SERVERS_MAX>, SETS_MAX>,
-    /// On the wire a map is a sequence of pairs.
+    /// On the wire, a map is a sequence of pairs.
     peers: Few<(ServerId, Peer), SERVERS_MAX>,
 }
 
@@ -89,7 +89,7 @@ impl WireEntry {
     }
 }
 
-/// At most so many of a kind; memory is taken for those that have come.
+/// A sequence of at most `MAX` items. Memory is allocated only for items that have arrived.
 struct Few<T, const MAX: usize>(Vec<T>);
 
 impl<'de, T: Deserialize<'de>, const MAX: usize> Deserialize<'de> for Few<T, MAX> {

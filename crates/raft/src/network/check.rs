@@ -1,11 +1,11 @@
-//! Validates a message before the node acts on it: it belongs on its connection, speaks for its sender
-//! only, and holds nothing that the log or openraft could not live with.
+//! Validates a request before the node acts on it: it must belong on its connection, speak only for
+//! its sender, and contain nothing that would break the log or openraft.
 //!
-//! openraft takes what a server of the cluster says for true, and panics, or keeps it for good, where
-//! no server could have said it. So what no server can say ends here.
+//! openraft trusts the servers of its cluster. Given a message that no correct server could send,
+//! it panics or persists the damage, so such messages are stopped here.
 //!
-//! **Invariant**: what gets through makes no term and no index overflow, here or anywhere later.
-//! **Invariant**: no command gets through of which no release could make anything.
+//! **Invariant**: no accepted message can make a term or an index overflow, now or later.
+//! **Invariant**: no command is accepted that no release could decode.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,21 +22,23 @@ use crate::types::{
     TransferRequest, Vote, VoteRequest,
 };
 
-/// Terms that another server may be ahead. Each term takes an election, so no cluster gets there.
+/// How many terms another server may be ahead. Each term takes an election, so no real cluster
+/// reaches this.
 pub(super) const TERMS_AHEAD_MAX: u64 = 1 << 32;
-/// Terms that a candidate may be ahead: a voter adopts its term. Much less than for leaders, so that
-/// it takes many such jumps until an absent server cannot follow any more.
+/// How many terms a candidate may be ahead, since a voter adopts its term. Far lower than for
+/// leaders, so that it takes many such jumps before an absent server can no longer catch up.
 const CANDIDATE_TERMS_AHEAD_MAX: u64 = 1 << 16;
-/// Positions that another server may be ahead: a server that is new is behind by the whole log, which
-/// is not longer in centuries.
+/// How many indexes another server may be ahead. A new server is behind by the whole log, which
+/// will not grow this long in centuries.
 const INDEXES_AHEAD_MAX: u64 = 1 << 48;
-/// Neither gets there however often it is moved on.
+/// Absolute limit on terms and indexes, however often they are advanced.
 const NUMBER_MAX: u64 = 1 << 62;
 
-/// Whether a server with that id, on a connection for that purpose, may ask that.
+/// Validates a request from server `from` on a connection with the given purpose.
 ///
 /// # Errors
-/// `InvalidData`: it may not, or no server would.
+/// `InvalidData`: the request is not allowed on this connection, or no correct server would send
+/// it.
 pub(super) fn check(
     purpose: Purpose,
     from: ServerId,
@@ -66,11 +68,11 @@ pub(super) fn check(
     }
 }
 
-/// Whether this server can make something of all these commands; else why not, where a later
-/// release could. It will have to apply them: what it cannot read would stop it.
+/// Checks that this server can decode all of `commands`, since one that it cannot apply would stop
+/// it. The inner error means that a command is from a newer release.
 ///
 /// # Errors
-/// `InvalidData`: no release could read them.
+/// `InvalidData`: no release could decode a command.
 pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), String>> {
     for Proposal(command) in commands {
         match stored::decode(command) {
@@ -82,7 +84,7 @@ pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), 
     Ok(Ok(()))
 }
 
-/// The sender of a message, with the receiver's newest term and index.
+/// Validates the messages of one sender against the local term and last index.
 struct Sender {
     id: ServerId,
     newest: Newest,
@@ -101,15 +103,16 @@ impl Sender {
             .iter()
             .try_for_each(|entry| match &entry.payload {
                 EntryPayload::Blank => Ok(()),
-                // One that only a later release understands must get through: it stops this server,
-                // which says so, and is read once the release is here.
+                // Accept a command that only a newer release understands. It stops this server with
+                // a clear error, and is applied after the upgrade.
                 EntryPayload::Normal(Proposal(command)) => stored::verify(command)
                     .map_err(|error| invalid(&format!("an entry that is no command: {error}"))),
                 EntryPayload::Membership(servers) => validate_servers(servers),
             })
     }
 
-    /// Validates positions: their leaders never go back, and none is later than the sender.
+    /// Checks that the leaders of the log ids never decrease, and that none is newer than the
+    /// sender.
     fn log<'a>(
         &self,
         vote: &Vote,
@@ -180,7 +183,7 @@ impl Sender {
         within("index", id.index, self.newest.index, INDEXES_AHEAD_MAX)
     }
 
-    /// A server that has nothing yet follows a cluster of any age.
+    /// Checks a term. A server with no state yet accepts a cluster of any age.
     fn term(&self, term: u64) -> io::Result<()> {
         let ahead = match self.newest {
             Newest { term: 0, index: 0 } => NUMBER_MAX,
@@ -190,7 +193,7 @@ impl Sender {
     }
 }
 
-/// Whether a number that a server tells can have been counted up to.
+/// Checks that a term or index from a peer is at most `ahead` beyond the local one.
 pub(super) fn within(what: &str, number: u64, newest: u64, ahead: u64) -> io::Result<()> {
     if number > newest.saturating_add(ahead).min(NUMBER_MAX) {
         let text = format!("{what} {number}, which nobody gets to from {newest}");

@@ -1,4 +1,4 @@
-//! Sends the requests of openraft to another server.
+//! Sends openraft's requests to another server.
 
 use std::collections::VecDeque;
 use std::future::Future;
@@ -25,31 +25,32 @@ use crate::types::{
     Types, Vote, VoteRequest, VoteResponse,
 };
 
-/// Requests of one stream without an answer.
+/// Maximum unanswered requests on one append stream.
 const STREAM_IN_FLIGHT_MAX: usize = 64;
-/// Octets of those, unless one alone has more.
+/// Maximum bytes of unanswered requests, unless a single one is larger.
 const STREAM_OCTETS_MAX: usize = 4 << 20;
-/// Longest wait for an answer while the server says that it is there: its disk is slow.
+/// Timeout for a response from a server that still answers pings, such as one with a slow disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pauses between attempts to reach a server: one that comes back is heard soon.
+/// Initial delays between attempts to reach a server. They are short, so that a returning server is
+/// contacted soon.
 const PAUSES_MILLISECONDS: [u64; 3] = [50, 100, 200];
-/// The pause after those.
+/// The delay between all later attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(300);
 
 type AppendOutcome = Result<StreamAppendResult<Types>, Failure>;
 
-/// One server, as openraft sees it.
+/// openraft's client for one server.
 pub(crate) struct Client {
-    /// Where entries go.
+    /// The connection for entries.
     pub(super) append: Arc<Target>,
-    /// Where votes go.
+    /// The connection for votes and leadership transfers.
     pub(super) signs: Arc<Target>,
-    /// Where snapshots go.
+    /// The connection for snapshots.
     pub(super) snapshot: Arc<Target>,
 }
 
 impl Client {
-    /// Asks for a vote; with `before`, for a pre-vote.
+    /// Requests a vote or a pre-vote.
     async fn ask_vote(
         &self,
         request: VoteRequest,
@@ -63,7 +64,7 @@ impl Client {
         }
     }
 
-    /// Asks for something short, within the time for it.
+    /// Sends a short request on the heartbeat connection, within openraft's timeout.
     async fn ask(
         &self,
         action: RPCTypes,
@@ -166,7 +167,7 @@ impl RaftNetworkV2<Types> for Client {
             sent = sent => sent,
         };
         if result.is_err() {
-            // What was sent in part is thrown away there when the connection ends.
+            // Closing the connection makes the receiver discard the partial snapshot.
             self.snapshot.hang_up();
         }
         result
@@ -190,14 +191,14 @@ impl RaftNetworkV2<Types> for Client {
     }
 }
 
-/// Entries on their way: sent one behind the other, answered in the same order.
+/// Pipelined append requests, whose responses are processed in the order sent.
 struct Pipe<S> {
     input: Option<S>,
     target: Arc<Target>,
-    /// Opened for the first request: openraft pauses before it gives that, and nowhere else, after a
-    /// server could not be reached.
+    /// Opened at the first request. After a server was unreachable, openraft backs off before it
+    /// yields that request, and nowhere else.
     link: Option<Arc<Link>>,
-    /// Parts of a long request that are still to be sent.
+    /// Unsent parts of a request that was split.
     parts: VecDeque<AppendRequest>,
     in_flight: VecDeque<SentAppend>,
     octets: usize,
@@ -220,7 +221,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
         Some((appended, self))
     }
 
-    /// Sends while there is room, until the oldest has its answer.
+    /// Sends requests while there is capacity, until the oldest one gets its response.
     async fn advance(&mut self) -> Option<AppendOutcome> {
         loop {
             while self.has_room()
@@ -272,7 +273,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
         Ok(())
     }
 
-    /// What the answer to the oldest means. Nothing follows one that is no full success.
+    /// Interprets the response to the oldest request. Anything but a full success ends the stream.
     fn conclude(&mut self, answer: Result<Response, Failure>) -> AppendOutcome {
         self.over = true;
         let Some(sent) = self.in_flight.pop_front() else {

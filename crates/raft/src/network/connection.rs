@@ -1,8 +1,10 @@
-//! The requests of a connection that was welcomed: begun in their order, answered when they are done.
+//! Serves the requests on an accepted connection. They start in order, and each is answered when it
+//! completes.
 //!
-//! **Invariant**: a request is handed on before the next one is looked at, so that entries come in
-//! their order however many are under way.
-//! **Invariant**: requests under way are bounded in number and octets; more are not read.
+//! **Invariant**: a request is passed to the node before the next is read, so entries arrive in
+//! order however many are in flight.
+//! **Invariant**: requests in flight are bounded in number and in bytes. Reading pauses at the
+//! limit.
 
 use std::io;
 use std::pin::Pin;
@@ -25,40 +27,40 @@ use super::message::{self, Envelope, PARTS_IN_FLIGHT_MAX, Purpose, Request, Resp
 use super::receive::Receiver;
 use crate::peer::{Answers, NodeFailure};
 
-/// Requests under way on one connection.
+/// Maximum requests in flight on one connection.
 const IN_FLIGHT_MAX: usize = 512;
-/// Octets of those, unless one alone has more.
+/// Maximum bytes of requests in flight, unless a single one is larger.
 const OCTETS_MAX: usize = 16 << 20;
-/// Messages of a snapshot that may wait: those that a sender has on their way, its beginning and end.
+/// Capacity of the snapshot queues: a sender's chunks in flight, plus its begin and end messages.
 const SNAPSHOT_QUEUE: usize = PARTS_IN_FLIGHT_MAX + 4;
-/// Longest wait until the system takes the answers.
+/// Timeout for writing responses.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest wait for the first request: a server connects only when it has one.
+/// Timeout for the first request. A server connects only when it has one to send.
 const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest wait for the next request of a peer outside the cluster. Servers keep their connections:
-/// one that closes just as it is used may lose the command of a client.
+/// Idle timeout for peers outside the cluster. Members' connections stay open, because closing one
+/// just as it is used could lose a client's command.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A request under way: its number, octets and answer.
+/// A request in flight. Resolves to the request's size and its numbered response.
 type UnderWay = Pin<Box<dyn Future<Output = (usize, Envelope<Response>)> + Send>>;
 
-/// One connection of a server.
+/// An inbound connection from another server.
 pub(super) struct Connection {
     answers: Arc<dyn Answers>,
     counts: Counts,
     guest: Guest,
     under_way: FuturesUnordered<UnderWay>,
     octets: usize,
-    /// Messages of a snapshot without an answer.
+    /// The number of unanswered snapshot messages.
     parts: usize,
-    /// Whether anything was asked.
+    /// Whether any request other than a ping has arrived.
     asked: bool,
-    /// How long it may go on without asking.
+    /// When the connection counts as idle.
     until: Instant,
     snapshots: mpsc::Sender<Envelope<Request>>,
     received: mpsc::Receiver<Envelope<Response>>,
-    /// Answers that are to be written.
+    /// Encoded responses waiting to be written.
     out: Vec<u8>,
 }
 
@@ -94,11 +96,11 @@ impl Connection {
         }
     }
 
-    /// Serves it to its end.
+    /// Serves the connection until it closes.
     ///
     /// # Errors
-    /// `InvalidData`: a message makes no sense. `TimedOut`: it asks for nothing, or half a message.
-    /// Others: it broke.
+    /// `InvalidData`: the peer sent an invalid message. `TimedOut`: it was idle, or sent only part
+    /// of a message. Any other kind: the connection broke.
     pub(super) async fn serve(
         mut self,
         mut reading: LinkReader,
@@ -131,6 +133,7 @@ impl Connection {
             while let Some(Some(done)) = self.under_way.next().now_or_never() {
                 self.finish(done)?;
             }
+            // Time in which we were not reading must not count against the peer's deadline.
             if !has_room {
                 reading.pause(clock::now().saturating_duration_since(paused));
             }
@@ -142,7 +145,7 @@ impl Connection {
 
     fn begin(&mut self, number: u64, request: Request, octets: usize) -> io::Result<()> {
         if let Request::Ping = request {
-            // However its messages trickle: one that only gives heartbeats is idle.
+            // Pings do not count as activity, so a peer that only pings is still idle.
             if clock::now() >= self.until && self.under_way.is_empty() && self.parts == 0 {
                 self.idle()?;
             }
@@ -177,7 +180,7 @@ impl Connection {
             (octets, Envelope { number, body })
         });
         self.octets += octets;
-        // Handed on now: those under way are not looked at in their order.
+        // Poll once now to pass it to the node, since `FuturesUnordered` does not poll in order.
         match (&mut under_way).now_or_never() {
             Some(done) => self.finish(done)?,
             None => self.under_way.push(under_way),
@@ -185,10 +188,11 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether this may be done, beyond making sense; else why not.
+    /// Checks whether a valid request may be executed. The inner error is the reason for rejecting
+    /// it.
     ///
     /// # Errors
-    /// `InvalidData`: the sender is in another cluster by now, or sends an unreadable command.
+    /// `InvalidData`: the sender is now in a different cluster, or sent an undecodable command.
     fn permit(&mut self, request: &Request) -> io::Result<Result<(), String>> {
         if let Request::Propose(commands) = request {
             return validate_commands(commands);
@@ -210,7 +214,7 @@ impl Connection {
         Ok(Ok(()))
     }
 
-    /// Nothing was asked for as long as that may be.
+    /// Handles the idle deadline: extends it for a cluster member, and fails for any other peer.
     fn idle(&mut self) -> io::Result<()> {
         if self.asked && self.answers.is_member(self.guest.address) {
             self.until = clock::now() + IDLE_TIMEOUT;
@@ -239,7 +243,7 @@ impl Connection {
     }
 }
 
-/// Whether entries were taken, which shows that their sender leads.
+/// Returns whether entries were accepted, which shows that their sender is the leader.
 fn is_taken(response: &Response) -> bool {
     use openraft::raft::AppendEntriesResponse::{PartialSuccess, Success};
     matches!(response, Response::Append(Success | PartialSuccess(_)))

@@ -1,4 +1,4 @@
-//! Figures of what servers say to each other.
+//! Metrics for server-to-server traffic.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -7,28 +7,28 @@ use herald_base::metrics::{GaugeGuard, Metrics, figures};
 
 use super::message::Purpose;
 
-/// Why a connection of a server, or of a stranger, is closed before anything is answered.
+/// Why a connection was closed before any request was served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Refusal {
-    /// Nothing came in time.
+    /// The peer sent nothing in time.
     Silent,
-    /// It went away.
+    /// The peer disconnected.
     Gone,
-    /// What came is no first message.
+    /// The peer sent an invalid handshake.
     Garbage,
-    /// There are as many as there may be.
+    /// A connection or memory limit was reached.
     Crowded,
-    /// It speaks another version.
+    /// The peer speaks another protocol version.
     Version,
-    /// It takes this server for another one.
+    /// The peer mistook this server for another.
     Target,
-    /// It is in another cluster, or in none.
+    /// The peer is in another cluster, or in none.
     Cluster,
 }
 
 figures! {
-    /// Counts the connections and requests between servers.
+    /// Metrics for connections and requests between servers.
     pub(super) struct Counts {
         pub(super) dials_failed: Counter = "raft_dials_failed",
             "Connections to servers that did not come about";
@@ -48,7 +48,7 @@ figures! {
 }
 
 impl Counts {
-    /// Finds the counters of `metrics`; the first call registers them.
+    /// Returns the metrics from the registry, registering them on the first call.
     pub(super) fn of(metrics: &Metrics) -> Self {
         metrics.set(Self::new)
     }
@@ -67,7 +67,7 @@ impl Counts {
         self.octets_received.with([kind]).inc_by(octets as u64);
     }
 
-    /// Counts a connection as open until the result is dropped.
+    /// Counts a connection as open until the returned guard is dropped.
     pub(super) fn open(&self, purpose: Purpose) -> GaugeGuard {
         GaugeGuard::new(&self.open.with([purpose.as_str()]))
     }

@@ -1,4 +1,4 @@
-//! Failures of a request, as openraft takes them.
+//! Converts request failures to openraft's error types.
 
 use openraft::errors::{NetworkError, RPCError, Unreachable};
 
@@ -18,7 +18,8 @@ pub(super) fn unexpected(response: &Response) -> Failure {
     }
 }
 
-/// openraft retries at once after this failure, and waits if there is no connection then.
+/// Returns a network error. openraft retries immediately after one, and backs off if it then cannot
+/// connect.
 pub(super) fn broken(error: impl std::fmt::Display) -> Failure {
     RPCError::Network(NetworkError::from_string(error.to_string()))
 }

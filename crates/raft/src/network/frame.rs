@@ -1,7 +1,7 @@
-//! Messages on a connection: each is its length (four octets, the greatest first) and as many
-//! octets.
+//! Message framing: a four-byte big-endian length followed by that many bytes.
 //!
-//! **Invariant**: memory is taken for octets that have come, never for those that a length announces.
+//! **Invariant**: memory is allocated for bytes that have arrived, never for a length that was only
+//! announced.
 
 use std::io;
 use std::time::Duration;
@@ -13,26 +13,26 @@ use tokio::time::{Instant, timeout_at};
 use herald_base::clock;
 use herald_base::conn_limit::shares::{Reservation, Share, Shares};
 
-/// Longest message, in octets: the greatest command and what goes around it.
+/// Maximum size of a message: the largest command plus its envelope.
 pub(super) const FRAME_OCTETS_MAX: usize = (8 << 20) + (64 << 10);
-/// Longest first message of a connection, in octets.
+/// Maximum size of a handshake message.
 pub(super) const HELLO_OCTETS_MAX: usize = 1 << 10;
-/// Longest time for a whole message that is short.
+/// Base timeout for receiving a whole message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Octets a second of a longer one, at least.
+/// The minimum transfer rate. Large messages get extra time at this rate.
 const OCTETS_PER_SECOND_MIN: u64 = 128 << 10;
-/// Octets of the length.
+/// Size of the length prefix.
 const PREFIX: usize = 4;
-/// Room for octets that may come, at least.
+/// Minimum free buffer space for each read.
 const ROOM: usize = 16 << 10;
-/// Unit of the memory that all strangers share. What is shorter is not counted.
+/// The unit of the memory quota for non-members. Smaller amounts are not counted.
 const CHUNK: usize = 64 << 10;
-/// Octets of unfinished messages from peers outside the cluster.
+/// Maximum bytes of partial messages from peers outside the cluster.
 const STRANGERS_OCTETS_MAX: usize = 256 << 20;
-/// Of which one address may have so many.
+/// The same limit per address.
 const STRANGERS_OF_ADDRESS_OCTETS_MAX: usize = 64 << 20;
 
-/// The memory for messages that strangers have begun.
+/// Creates the memory quota for partial messages from non-members.
 pub(super) fn strangers_room() -> Shares {
     Shares::new(
         STRANGERS_OCTETS_MAX / CHUNK,
@@ -40,22 +40,22 @@ pub(super) fn strangers_room() -> Shares {
     )
 }
 
-/// Reads messages; a partial one is kept between calls.
+/// Reads frames, buffering a partial one between calls.
 #[derive(Debug)]
 pub(super) struct FrameReader<R> {
     inner: R,
     kept: BytesMut,
-    /// Longest message that is accepted.
+    /// Maximum accepted size of a message.
     pub(super) octets_max: usize,
-    /// When the message that is being received began; moved on while reading was paused.
+    /// When the current message started to arrive, advanced by any time that reading was paused.
     began: Option<Instant>,
-    /// The budget for unfinished messages; `None` for servers of the cluster.
+    /// The quota for partial messages; `None` for members of the cluster.
     pub(super) share: Option<Share>,
     held: Option<Reservation>,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// Reads messages of at most this many octets.
+    /// Creates a reader with the given maximum message size.
     pub(super) fn new(inner: R, octets_max: usize) -> Self {
         Self {
             inner,
@@ -72,17 +72,18 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         self.began = self.began.map(|began| began + paused);
     }
 
-    /// Whether a message has begun, but not ended.
+    /// Returns whether part of a message is buffered.
     pub(super) fn is_amid(&self) -> bool {
         !self.kept.is_empty()
     }
 
-    /// The next message; `None` where the connection ends between two. It may be dropped and called
-    /// again: nothing is lost.
+    /// Reads the next message. Returns `None` if the connection closes between messages.
+    /// Cancel-safe.
     ///
     /// # Errors
-    /// `InvalidData`: one is longer than it may be. `TimedOut`: it is not there in time.
-    /// `QuotaExceeded`: strangers have begun too many. Others: the connection broke.
+    /// `InvalidData`: the message is too large. `TimedOut`: it did not arrive in time.
+    /// `QuotaExceeded`: non-members have too many partial messages. Any other kind: the connection
+    /// broke.
     pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             if let Some(frame) = self.take()? {
@@ -104,7 +105,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// When the message that has begun must be there; one time for all of it, however it trickles.
+    /// Returns the deadline for the current message. It covers the whole message, so trickling
+    /// bytes does not extend it.
     fn deadline(&mut self) -> Option<Instant> {
         if !self.is_amid() {
             return None;
@@ -116,7 +118,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Some(began + MESSAGE_TIMEOUT + slack)
     }
 
-    /// Takes room for what has come.
+    /// Charges the buffered bytes to the quota.
     fn hold(&mut self) -> io::Result<()> {
         let Some(share) = &self.share else {
             return Ok(());
@@ -135,7 +137,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(())
     }
 
-    /// A message that has come as a whole.
+    /// Removes a complete message from the buffer, if there is one.
     fn take(&mut self) -> io::Result<Option<Bytes>> {
         let Some(prefix) = self.kept.first_chunk::<PREFIX>() else {
             return Ok(None);
@@ -153,10 +155,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// Writes a message behind what is in `out`; `write` adds its octets.
+/// Appends a frame to `out`, with the payload that `write` appends.
 ///
 /// # Errors
-/// `write` fails, or the message is too long. `out` is as before then.
+/// `write` failed, or the message is too large. In the latter case `out` is unchanged.
 pub(super) fn put(
     out: &mut Vec<u8>,
     write: impl FnOnce(Vec<u8>) -> io::Result<Vec<u8>>,
@@ -225,7 +227,7 @@ mod tests {
         assert!(greatest.kept.capacity() <= 4 * ROOM);
     }
 
-    /// How long a message is waited for of which a few octets come each second.
+    /// Sends `each` bytes of a message per second, and returns when and how the read fails.
     async fn trickled(announced: u32, each: usize) -> (Duration, io::Error) {
         let (ours, mut theirs) = tokio::io::duplex(1 << 20);
         let mut reader = FrameReader::new(ours, FRAME_OCTETS_MAX);
@@ -248,7 +250,7 @@ mod tests {
         let (took, error) = trickled(1_000, 1).await;
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!(took < Duration::from_secs(12), "{took:?}");
-        // A long one has longer.
+        // A large message gets more time.
         let (took, error) = trickled(8 << 20, 1_000).await;
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert!((60..80).contains(&took.as_secs()), "{took:?}");

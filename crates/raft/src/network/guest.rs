@@ -1,4 +1,4 @@
-//! A server whose connection was admitted.
+//! The peer of an accepted inbound connection.
 
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -13,7 +13,7 @@ use super::message::Purpose;
 use crate::lock;
 use crate::types::ServerId;
 
-/// How long a vote of a server without a cluster binds it to that of the candidate.
+/// How long a vote binds a server without a cluster to the candidate's cluster.
 const COURTED: Duration = Duration::from_secs(30);
 
 /// The peer of an admitted connection.
@@ -21,22 +21,22 @@ pub(super) struct Guest {
     pub(super) purpose: Purpose,
     pub(super) from: ServerId,
     pub(super) address: IpAddr,
-    /// The cluster that this server would enter with what it is sent.
+    /// The cluster that this server would join by accepting this peer's entries.
     pub(super) joining: Option<u128>,
     pub(super) courted: Arc<VotedCluster>,
-    /// Whether other servers of this one's cluster are at that address.
+    /// Whether another server of this cluster has the peer's address.
     pub(super) is_member: bool,
     pub(super) _place: Place,
 }
 
-/// For which cluster this server, while it has none, has voted last. It enters one only with a log;
-/// in between it must not help to found two. In memory, and for a while only: a vote that a stranger
-/// has asked for shall not keep it from its own cluster.
+/// The cluster in which this server last voted while it had none. A server joins a cluster only
+/// once it has a log, and until then must not help to bootstrap two. The binding is in memory and
+/// expires, so that a stranger's vote request cannot keep the server from its own cluster.
 #[derive(Debug, Default)]
 pub(super) struct VotedCluster(Mutex<Option<(u128, Instant)>>);
 
 impl VotedCluster {
-    /// Whether it may vote in that cluster now; it is bound to it then.
+    /// Binds this server to `cluster`, unless it is bound to another. Returns whether it may vote.
     pub(super) fn court(&self, cluster: u128) -> bool {
         let mut bound = lock(&self.0);
         let now = clock::now();
@@ -47,7 +47,7 @@ impl VotedCluster {
         true
     }
 
-    /// Whether it is bound to one.
+    /// Returns whether this server is bound to a cluster.
     pub(super) fn is_bound(&self) -> bool {
         let bound = lock(&self.0);
         bound.is_some_and(|(_, since)| clock::now() < since + COURTED)

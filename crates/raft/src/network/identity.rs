@@ -1,11 +1,11 @@
-//! Proof that a server belongs to a cluster, without either side telling the cluster's id.
+//! Proves that a server belongs to a cluster, without either side revealing the cluster id.
 //!
-//! The caller sends random octets, the server answers with what it says of itself and an
-//! HMAC-SHA-256 (RFC 2104) over both, whose key is the cluster's id.
+//! The caller sends random bytes. The server responds with its self-description and an HMAC-SHA-256
+//! (RFC 2104) over both, keyed with the cluster id.
 //!
-//! **Invariant**: a proof holds for one call, one server and one address. An attacker that relays a
-//! challenge to the true server gets a proof for that server's own address, which is useless
-//! elsewhere.
+//! **Invariant**: a proof is valid for one call, one server and one address. An attacker that
+//! relays a challenge to the real server gets a proof for that server's own address, which is
+//! useless elsewhere.
 
 use std::io;
 
@@ -16,14 +16,14 @@ use serde::{Deserialize, Serialize};
 use crate::peer::Introduction;
 use crate::types::ServerId;
 
-/// Tells these proofs from anything else that may be signed with the same key one day.
+/// Domain separation from anything else that may one day be signed with the same key.
 const CONTEXT: &str = "herald server identity 1";
 
-/// Random octets of the caller, so that no older proof will do.
+/// The caller's nonce, which prevents replay of an earlier proof.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct Challenge([u8; 32]);
 
-/// The answer to a [`Challenge`].
+/// The response to a [`Challenge`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Proof([u8; 32]);
 
@@ -36,10 +36,10 @@ impl Challenge {
         postcard::to_stdvec(&(CONTEXT, self, id, introduction)).map_err(io::Error::other)
     }
 
-    /// Proves that server `id` knows `cluster`, and that it says this of itself.
+    /// Creates a proof that server `id` knows `cluster` and describes itself in this way.
     ///
     /// # Errors
-    /// It cannot be encoded.
+    /// The message cannot be encoded.
     pub(super) fn sign(
         self,
         cluster: u128,
@@ -51,7 +51,7 @@ impl Challenge {
         Ok(Proof(tag))
     }
 
-    /// Whether `proof` is that of server `id` in `cluster`, for what it says of itself.
+    /// Returns whether `proof` is valid for server `id` in `cluster` with this self-description.
     pub(super) fn confirms(
         self,
         proof: &Proof,

@@ -1,9 +1,9 @@
-//! A connection to a server that has welcomed this one: requests and their answers, many at a time.
+//! An established outbound connection to a server, with many requests in flight.
 //!
-//! **Invariant**: a request has its answer, or learns that the connection is gone; a caller that gives
-//! up leaves nothing behind but its number.
-//! **Invariant**: a server that is silent while it owes an answer is asked whether it is there, and
-//! left if it does not say so.
+//! **Invariant**: every request gets its response or learns that the connection is gone. A
+//! cancelled caller leaves only its request number behind.
+//! **Invariant**: a server that is silent while a response is pending is pinged, and disconnected
+//! if it does not respond.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,23 +28,23 @@ use super::message::{self, Envelope, Purpose, Request, Response};
 use crate::lock;
 use crate::peer::AskError;
 
-/// Requests without an answer on one connection; more wait.
+/// Maximum unanswered requests on one connection. Further ones wait.
 const IN_FLIGHT_MAX: usize = 512;
-/// Requests that wait to be written; more wait before that.
+/// Maximum requests queued for writing. Further ones wait.
 const OUTGOING_MAX: usize = 64;
-/// Octets that are written together.
+/// Queued frames are coalesced into writes of about this size.
 const WRITE_OCTETS: usize = 256 << 10;
-/// Longest wait until the system takes what is written.
+/// Timeout for one write.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a silent server is noticed.
+/// How often to check for a silent server.
 const TICK: Duration = Duration::from_millis(250);
-/// The request number that pings carry; no caller awaits their answers.
+/// The request number of pings, whose responses nobody awaits.
 const NOBODY: u64 = 0;
 
 pub(super) type LinkReader = FrameReader<ReadHalf<Box<dyn Octets>>>;
 pub(super) type LinkWriter = WriteHalf<Box<dyn Octets>>;
 
-/// One connection. It ends when this is dropped.
+/// An outbound connection. Dropping it closes the connection.
 #[derive(Debug)]
 pub(super) struct Link {
     shared: Arc<Shared>,
@@ -65,17 +65,17 @@ struct Shared {
 #[derive(Debug)]
 struct PendingCalls {
     answer: oneshot::Sender<Response>,
-    /// The term that this server was in.
+    /// This server's term when it sent the request.
     term: Option<u64>,
     _place: OwnedSemaphorePermit,
 }
 
-/// An answer that is to come.
+/// A response that has not arrived yet.
 #[derive(Debug)]
 pub(super) struct Answer(oneshot::Receiver<Response>);
 
 impl Answer {
-    /// Waits for it; may be dropped and called again.
+    /// Waits for the response. Cancel-safe.
     ///
     /// # Errors
     /// [`AskError::Unknown`].
@@ -86,7 +86,7 @@ impl Answer {
 }
 
 impl Link {
-    /// Serves a connection that was welcomed.
+    /// Spawns the reader and writer tasks for a connection that has completed its handshake.
     pub(super) fn start(
         mut reading: LinkReader,
         writing: LinkWriter,
@@ -135,12 +135,12 @@ impl Link {
         }
     }
 
-    /// Whether requests can be sent.
+    /// Returns whether requests can be sent.
     pub(super) fn is_open(&self) -> bool {
         !self.shared.closed.is_cancelled()
     }
 
-    /// Sends a request behind those that were sent before. Its octets, and its answer to come.
+    /// Queues a request behind earlier ones. Returns its encoded size and its pending response.
     ///
     /// # Errors
     /// [`AskError::NotSent`].
@@ -151,6 +151,7 @@ impl Link {
         let place = place.map_err(|_| gone())?;
         let number = self.shared.number.fetch_add(1, Ordering::Relaxed);
         let frame = encode(number, body).map_err(|error| not_sent(&error.to_string()))?;
+        // Reserve a slot first, so that no await separates registering the call from queuing it.
         let room = self.outgoing.reserve().await.map_err(|_| gone())?;
         let (answer, answered) = oneshot::channel();
         let waiting = PendingCalls {
@@ -168,7 +169,7 @@ impl Link {
         Ok((octets, Answer(answered)))
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request and waits for its response.
     ///
     /// # Errors
     /// [`AskError`].
@@ -177,9 +178,9 @@ impl Link {
     }
 }
 
-/// Silence of a server that owes an answer after which the connection is given up. Heartbeats
-/// must find their way quickly once the network is whole again, so they do not wait for the system
-/// to repeat what was lost.
+/// Returns how long a server with a pending response may be silent before the connection is
+/// dropped. Heartbeats must resume quickly after a partition heals, so they do not wait for TCP to
+/// retransmit.
 fn silence(purpose: Purpose) -> Duration {
     match purpose {
         Purpose::Heartbeats => Duration::from_millis(1_500),
@@ -230,9 +231,11 @@ impl Shared {
         }
     }
 
+    /// Delivers a response to its caller.
+    ///
     /// # Errors
-    /// `InvalidData`: the answer tells of a term that there cannot be. This server would take it on,
-    /// and keep it.
+    /// `InvalidData`: the response has an implausible term, which this server would adopt and
+    /// persist.
     fn answer(&self, message: Envelope<Response>) -> io::Result<()> {
         let mut waiting = lock(&self.waiting);
         let waiting = waiting.as_mut().and_then(|it| it.remove(&message.number));
@@ -242,7 +245,7 @@ impl Shared {
         if let Some(term) = message.body.term() {
             within("term", term, waiting.term.unwrap_or(0), TERMS_AHEAD_MAX)?;
         }
-        // The caller may have given up.
+        // The caller may have been cancelled.
         drop(waiting.answer.send(message.body));
         Ok(())
     }
@@ -261,7 +264,7 @@ impl Shared {
     }
 }
 
-/// Sends a ping. Where there is no room, a request is about to ask the same.
+/// Sends a ping, unless the queue is full. A queued request then serves the same purpose.
 fn ping(outgoing: &mpsc::WeakSender<Vec<u8>>) {
     if let (Some(outgoing), Ok(frame)) = (outgoing.upgrade(), encode(NOBODY, &Request::Ping)) {
         drop(outgoing.try_send(frame));

@@ -1,7 +1,7 @@
-//! The messages between servers, and their octets (postcard).
+//! The messages between servers, and their postcard encoding.
 //!
-//! The first message each way begins with the version of all others, so that it can be read by
-//! servers of every version.
+//! The first message in each direction starts with the protocol version, so that servers of any
+//! version can read that much.
 
 use std::io;
 
@@ -24,120 +24,122 @@ use crate::types::{
 };
 use crate::{FreshError, ProposeError};
 
-/// Version of these messages. A server takes in no other one.
+/// The protocol version. A server accepts no other.
 pub(super) const VERSION: u16 = 1;
 
-/// Octets of one part of a snapshot.
+/// Size of one snapshot chunk.
 pub(super) const PART_OCTETS: usize = 256 << 10;
-/// Parts on their way.
+/// Maximum snapshot chunks in flight.
 pub(super) const PARTS_IN_FLIGHT_MAX: usize = 8;
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub(super) enum Purpose {
-    /// Entries of the log, in their order.
+    /// Log entries, in order.
     Log,
-    /// Heartbeats, votes, and the transfer of the lead: short messages that wait for nothing.
+    /// Heartbeats, votes and leadership transfers: short messages that must not wait behind others.
     #[strum(serialize = "signs")]
     Heartbeats,
-    /// One snapshot after the other.
+    /// Snapshots, one at a time.
     Snapshot,
-    /// Commands and reads that a follower brings to the leader.
+    /// Commands and reads that a follower forwards to the leader.
     Asks,
-    /// Only whether the server is in a cluster.
+    /// Only asks whether the server is in a cluster.
     Inquiry,
-    /// Only the server's identity, with a proof for callers that know its cluster.
+    /// Only asks for the server's identity, with a proof that callers who know its cluster id can
+    /// verify.
     Identity(Challenge),
 }
 
 impl Purpose {
-    /// The value of its label.
+    /// Returns the metric label value.
     pub(super) fn as_str(self) -> &'static str {
         self.into()
     }
 
-    /// Whether the first message is the whole question. Neither side tells its cluster then.
+    /// Returns whether the handshake is the whole exchange. Neither side reveals its cluster id
+    /// then.
     pub(super) fn ends_with_welcome(self) -> bool {
         matches!(self, Self::Inquiry | Self::Identity(_))
     }
 }
 
-/// First message of the caller.
+/// The caller's handshake message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
-    /// The caller's cluster; `None` before it has one.
+    /// The caller's cluster id; `None` before it has one.
     pub(super) cluster: Option<u128>,
     /// The caller.
     pub(super) from: ServerId,
-    /// The server that the caller expects; `None` if it knows an address only.
+    /// The server that the caller expects; `None` if it knows only an address.
     pub(super) to: Option<ServerId>,
     /// The purpose of the connection.
     pub(super) purpose: Purpose,
 }
 
-/// First message of the called server.
+/// The called server's handshake message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Welcome {
-    /// Requests may come.
+    /// The connection is accepted, and requests may follow.
     Accepted {
-        /// Its id.
+        /// The server's id.
         id: ServerId,
-        /// Its cluster, if the caller has told its own.
+        /// The server's cluster id, if the caller sent its own.
         cluster: Option<u128>,
-        /// Whether it has a log.
+        /// Whether the server has a log.
         initialized: bool,
     },
-    /// Nothing is answered, for this reason.
+    /// The connection is rejected, for this reason.
     Refused(String),
-    /// The answer to [`Purpose::Identity`].
+    /// The response to [`Purpose::Identity`].
     Identity {
-        /// What it says of itself.
+        /// The server's description of itself.
         introduction: Introduction,
-        /// Whether it has a log.
+        /// Whether the server has a log.
         initialized: bool,
-        /// That it knows its cluster; `None` before it has one.
+        /// Proof that the server knows its cluster id; `None` before it has one.
         proof: Option<Proof>,
     },
 }
 
-/// A request and its answer have the same number.
+/// A numbered message. A request and its response have the same number.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Envelope<T> {
     pub(super) number: u64,
     pub(super) body: T,
 }
 
-/// A request of one server to another.
+/// A request from one server to another.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Request {
-    /// A sign of life is wanted: answered at once, whatever else is under way.
+    /// A liveness check, answered immediately whatever else is in flight.
     Ping,
     /// Entries, or a heartbeat.
     Append(#[serde(deserialize_with = "bounded::append")] AppendRequest),
-    /// A vote; with `before`, whether it would be given.
+    /// A vote or pre-vote request.
     Vote { request: VoteRequest, before: bool },
-    /// The lead is given away.
+    /// A leadership transfer.
     Transfer(TransferRequest),
-    /// A snapshot begins.
+    /// Starts a snapshot transfer.
     SnapshotBegin,
-    /// The next octets of it.
+    /// The next chunk of the snapshot.
     SnapshotPart(Octets),
-    /// It is whole.
+    /// Completes the snapshot transfer.
     SnapshotEnd {
         vote: Vote,
         meta: SnapshotMeta,
         octets: u64,
         checksum: u32,
     },
-    /// Commands of a follower.
+    /// Commands forwarded by a follower.
     Propose(#[serde(deserialize_with = "bounded::commands")] Vec<Proposal>),
-    /// The position that a read must have seen.
+    /// Requests the index that must be applied before a read is served.
     ReadIndex(#[serde(with = "WireConsistency")] Consistency),
 }
 
 impl Request {
-    /// The value of its label.
+    /// Returns the metric label value.
     pub(super) fn as_str(&self) -> &'static str {
         match self {
             Self::Ping => "ping",
@@ -152,7 +154,7 @@ impl Request {
         }
     }
 
-    /// Octets that it takes, about.
+    /// Returns the approximate encoded size.
     pub(super) fn octets(&self) -> usize {
         let around = 128;
         around
@@ -164,7 +166,7 @@ impl Request {
             }
     }
 
-    /// The term that the sender is in.
+    /// Returns the sender's term, if the request carries one.
     pub(super) fn term(&self) -> Option<u64> {
         match self {
             Self::Append(request) => Some(request.vote.leader_id.term),
@@ -181,7 +183,7 @@ impl Request {
 }
 
 impl Response {
-    /// The term that the other side is in, where the answer tells it.
+    /// Returns the responder's term, if the response carries one.
     pub(super) fn term(&self) -> Option<u64> {
         let vote = match self {
             Self::Append(AppendResponse::HigherVote(vote)) => vote,
@@ -193,27 +195,27 @@ impl Response {
     }
 }
 
-/// The answer to a [`Request`].
+/// The response to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Response {
     Pong,
     Append(AppendResponse),
     Vote(VoteResponse),
     Transfer(TransferResponse),
-    /// The octets so far are kept.
+    /// The snapshot's bytes so far have been stored.
     SnapshotPart,
     SnapshotEnd(SnapshotResponse),
     Propose(Vec<Result<WireOutcome, ProposeError>>),
     ReadIndex(Result<u64, FreshError>),
-    /// The server cannot do it: it has stopped, or its storage failed.
+    /// The server cannot execute the request: it has stopped, or its storage failed.
     Failed(String),
 }
 
-/// Octets as one string of them.
+/// Bytes that serialise as one byte string.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Octets(#[serde(with = "octet_string")] pub(super) Bytes);
 
-/// The order of [`Consistency`] on the wire.
+/// Fixes the order of the variants of [`Consistency`] on the wire.
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Consistency")]
 enum WireConsistency {
@@ -222,7 +224,8 @@ enum WireConsistency {
     Stale,
 }
 
-/// [`Outcome`] of a command. Earlier releases know the first three forms; all else takes the last.
+/// The wire form of an [`Outcome`]. Earlier releases know the first three variants; everything else
+/// uses the last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WireOutcome {
     Applied(u64),
@@ -259,20 +262,20 @@ impl From<WireOutcome> for Outcome {
     }
 }
 
-/// Writes a message as a frame behind what is in `out`.
+/// Appends `message` to `out` as a frame.
 ///
 /// # Errors
-/// It is too long.
+/// The message is too large.
 pub(super) fn put<T: Serialize>(out: &mut Vec<u8>, message: &T) -> io::Result<()> {
     frame::put(out, |out| {
         postcard::to_extend(message, out).map_err(io::Error::other)
     })
 }
 
-/// Reads a message.
+/// Decodes a message.
 ///
 /// # Errors
-/// It is none, or something follows it.
+/// The frame is not a valid message, or has trailing bytes.
 pub(super) fn read<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     match postcard::take_from_bytes(frame) {
         Ok((message, [])) => Ok(message),
@@ -281,10 +284,10 @@ pub(super) fn read<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     }
 }
 
-/// Writes the first message of a side.
+/// Encodes a handshake message, prefixed with `version`.
 ///
 /// # Errors
-/// It is too long.
+/// The message is too large.
 pub(super) fn put_first<T: Serialize>(version: u16, message: &T) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
     frame::put(&mut out, |mut out| {
@@ -294,19 +297,19 @@ pub(super) fn put_first<T: Serialize>(version: u16, message: &T) -> io::Result<V
     Ok(out)
 }
 
-/// The first message of the other side, if its version is known.
+/// The peer's handshake message, if its version is supported.
 #[derive(Debug)]
 pub(super) enum First<T> {
     /// A message of this version.
     Known(T),
-    /// One of another version, that is not understood here.
+    /// A message of another version, which cannot be decoded.
     Other(u16),
 }
 
-/// Reads the first message of the other side.
+/// Decodes the peer's handshake message.
 ///
 /// # Errors
-/// It is none.
+/// The frame is not a valid handshake.
 pub(super) fn read_first<T: DeserializeOwned>(frame: &[u8]) -> io::Result<First<T>> {
     let Some((version, rest)) = frame.split_first_chunk() else {
         return Err(invalid("a first message without a version"));

@@ -1,13 +1,14 @@
-//! The connections between servers on 8300 (first octet 0x48).
+//! Server-to-server connections on port 8300 (protocol byte 0x48).
 //!
-//! Owns the octets, the connections and their bounds; what a message means is openraft's, on one side,
-//! and the node's behind [`Answers`], on the other. Entries, heartbeats with votes, snapshots, and
-//! what followers ask the leader have connections of their own, so that none waits behind another. The
-//! first message each way names both servers and their cluster.
+//! This module owns the wire format, the connections and their limits. The meaning of a message is
+//! up to openraft on the sending side, and to the node behind [`Answers`] on the receiving side.
+//! Entries, heartbeats and votes, snapshots, and followers' requests to the leader use separate
+//! connections, so that none blocks another. The first message in each direction names both servers
+//! and their cluster.
 //!
-//! **Invariant**: network input never panics, takes no memory for what it only announces, and waits
-//! no longer than there is a deadline.
-//! **Invariant**: no server of another cluster, or another version, is heard.
+//! **Invariant**: network input never causes a panic, an allocation for a merely announced length,
+//! or a wait without a deadline.
+//! **Invariant**: messages from another cluster or protocol version are never processed.
 
 mod ask;
 mod bounded;
@@ -50,10 +51,10 @@ use super::Peers;
 use super::peer::Answers;
 use super::types::{Peer, ServerId, Types};
 
-/// Servers whose connections for votes are kept between elections.
+/// Maximum number of heartbeat connections retained between elections.
 const KEPT_MAX: usize = 64;
 
-/// Serves other servers' connections with these answers.
+/// Creates the handler that serves other servers' connections with the given service.
 pub(super) fn handler(
     id: ServerId,
     answers: Arc<dyn Answers>,
@@ -63,14 +64,15 @@ pub(super) fn handler(
     Arc::new(Server::new(id, answers, Counts::of(metrics), tasks))
 }
 
-/// Reaches other servers.
+/// Creates connections to other servers.
 pub(super) struct Network {
     dialler: Arc<Dialler>,
     signs: HashMap<ServerId, Arc<Target>>,
 }
 
 impl Network {
-    /// No connections yet. `cluster` is this server's, as it is each time that a connection is made.
+    /// Creates a network with no connections. `cluster` supplies this server's cluster id for each
+    /// new connection.
     pub(super) fn new(
         id: ServerId,
         cluster: watch::Receiver<Option<u128>>,
@@ -93,12 +95,12 @@ impl Network {
         }
     }
 
-    /// What asks the leader, with connections of its own.
+    /// Returns a client for requests to the leader, which has its own connections.
     pub(super) fn ask(&self) -> Ask {
         Ask::new(&self.dialler)
     }
 
-    /// The connection for heartbeats and votes, which outlives elections.
+    /// Returns the connection for heartbeats and votes, which outlives elections.
     fn signs(&mut self, id: ServerId, peer: &Peer) -> Arc<Target> {
         if self.signs.len() >= KEPT_MAX {
             self.signs.retain(|_, target| Arc::strong_count(target) > 1);

@@ -1,7 +1,7 @@
-//! Receives snapshots, one after the other, in the order of the messages.
+//! Receives snapshots, one at a time, processing their messages in order.
 //!
-//! **Invariant**: what is not whole leaves nothing behind, and nothing is installed whose octets are
-//! not those that were sent.
+//! **Invariant**: an incomplete snapshot leaves nothing behind, and none is installed unless its
+//! length and checksum match what was sent.
 
 use std::io::{self, Write};
 use std::sync::Arc;
@@ -16,22 +16,22 @@ use crate::peer::Answers;
 use crate::snapshots::{Image, PartialSnapshot};
 use crate::types::{ServerId, SnapshotMeta, Vote};
 
-/// Longest wait for the next part of a snapshot that has begun: it keeps others from being received.
+/// Timeout for the next chunk of a snapshot, since a partial one blocks the receipt of others.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Any failure to receive; the sender gets its text.
+/// Any failure to receive a snapshot. Its message is sent to the sender.
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Receives what one connection sends.
+/// Receives the snapshots sent on one connection.
 pub(super) struct Receiver {
     pub(super) answers: Arc<dyn Answers>,
     pub(super) from: ServerId,
-    /// The cluster that this server enters with its first snapshot.
+    /// The cluster that this server joins by installing its first snapshot.
     pub(super) joining: Option<u128>,
 }
 
 impl Receiver {
-    /// Receives until the connection ends.
+    /// Receives snapshots until the connection closes.
     pub(super) async fn receive(
         self,
         mut requests: mpsc::Receiver<Envelope<Request>>,
@@ -65,7 +65,7 @@ impl Receiver {
         }
     }
 
-    /// What comes next; what has begun goes if that takes too long.
+    /// Returns the next message, discarding a partial snapshot if the wait times out.
     async fn next(
         &self,
         requests: &mut mpsc::Receiver<Envelope<Request>>,
@@ -82,7 +82,7 @@ impl Receiver {
     }
 
     fn begin(&self, partial: &mut Option<Partial>) -> Result<Response, Failure> {
-        // One that was given up makes room first.
+        // Drop any abandoned transfer first, to free its slot.
         *partial = None;
         *partial = Some(Partial {
             incoming: self.answers.incoming(self.from)?,
@@ -110,6 +110,7 @@ impl Receiver {
         }
         let image: Image = spawn_blocking(move || partial.incoming.finish()).await??;
         let installed = self.answers.install(vote, meta, image).await?;
+        // Join the sender's cluster only if its vote was accepted.
         if let Some(cluster) = self.joining.filter(|_| installed.vote == vote) {
             self.answers.enter(cluster).await?;
         }
@@ -117,7 +118,7 @@ impl Receiver {
     }
 }
 
-/// A snapshot of which more is to come.
+/// A snapshot transfer in progress.
 struct Partial {
     incoming: PartialSnapshot,
     octets: u64,

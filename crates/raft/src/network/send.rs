@@ -1,4 +1,4 @@
-//! Sends a snapshot: read part by part, a few of them on their way at a time.
+//! Sends a snapshot in chunks, several of which are in flight at a time.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -16,18 +16,18 @@ use super::message::{Octets, PART_OCTETS, PARTS_IN_FLIGHT_MAX, Request, Response
 use crate::snapshots::Image;
 use crate::types::{SnapshotResponse, Types, Vote};
 
-/// Longest wait until a part is kept.
+/// Timeout for the acknowledgement of a chunk.
 const PART_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest wait until the whole is installed.
+/// Timeout for installing the complete snapshot.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 type Reader = Box<dyn Read + Send>;
 type Failure = StreamingError<Types>;
 
-/// Sends it from its start, and waits until it is installed.
+/// Sends `snapshot` from the start and waits until it is installed.
 ///
 /// # Errors
-/// [`StreamingError`]; the other side throws away what it has.
+/// [`StreamingError`]. The receiver discards what it has.
 pub(super) async fn send_over(
     link: &Link,
     vote: Vote,
@@ -35,7 +35,7 @@ pub(super) async fn send_over(
 ) -> Result<SnapshotResponse, Failure> {
     let begun = link.send(&Request::SnapshotBegin).await.map_err(broken)?;
     let mut in_flight = VecDeque::from([begun.1]);
-    // If a newer snapshot has replaced this one, openraft asks again.
+    // If a newer snapshot has replaced this one, openraft retries.
     let unread = |error| unreachable(format!("cannot read the snapshot: {error}"));
     let open = async { spawn_blocking(move || snapshot.snapshot.open()).await? };
     let mut reader = open.await.map_err(unread)?;
@@ -81,7 +81,8 @@ async fn kept(mut part: Answer) -> Result<(), Failure> {
     }
 }
 
-/// Reads the next part on a thread that may block, and adds it to `checksum`; an empty one at the end.
+/// Reads the next chunk on a blocking thread and adds it to `checksum`. An empty chunk marks the
+/// end.
 async fn read_part(mut reader: Reader, checksum: u32) -> io::Result<(Reader, u32, Bytes)> {
     let read = move || {
         let mut part = Vec::with_capacity(PART_OCTETS);

@@ -1,10 +1,10 @@
-//! Accepts the connections of other servers, if they belong here.
+//! Accepts connections from other servers and performs the handshake.
 //!
-//! **Invariant**: a connection without a hello or a first request in time is closed and counted, and
-//! has held no more than one short message.
-//! **Invariant**: places go by address, and those of servers of the cluster are their own: a false id
-//! takes none of them.
-//! **Invariant**: the id of this server's cluster is told only to callers that know it.
+//! **Invariant**: a connection that sends no hello, or no first request, in time is closed and
+//! counted, and has held at most one short message.
+//! **Invariant**: connection limits are per address, and cluster members have their own, which a
+//! peer with a false id cannot use.
+//! **Invariant**: this server's cluster id is sent only to callers that already know it.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -31,26 +31,26 @@ use crate::peer::Answers;
 use crate::proposer::COMMAND_OCTETS_MAX;
 use crate::types::ServerId;
 
-/// Longest wait for the first message, and until the answer to it is written.
+/// Timeout for reading the hello, and for writing the response to it.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Connections that have not sent their hello.
+/// Maximum connections that have not completed the handshake.
 const STRANGERS_MAX: usize = 128;
-/// Of which one address may have so many.
+/// The same limit per address.
 const STRANGERS_OF_ADDRESS_MAX: usize = 32;
-/// Connections of peers that are no servers of the cluster, or not yet.
+/// Maximum connections from peers that are not, or not yet, members of the cluster.
 const GUESTS_MAX: usize = 128;
-/// Of which one address may have so many.
+/// The same limit per address.
 const GUESTS_OF_ADDRESS_MAX: usize = 32;
-/// Connections from where servers of the cluster are.
+/// Maximum connections from the addresses of cluster members.
 const MEMBERS_MAX: usize = 512;
-/// Of which one address may have so many: four for each server there, and those that it has left.
+/// The same limit per address: four for each server there, plus those that it has abandoned.
 const MEMBERS_OF_ADDRESS_MAX: usize = 128;
-/// Longest message where none is long, in octets.
+/// Maximum message size on connections that carry no large messages.
 const SHORT_OCTETS_MAX: usize = 1 << 20;
-/// Addresses that were logged, at most; after that all may be logged again.
+/// Maximum addresses remembered as logged. At the limit, all are forgotten.
 const TOLD_MAX: usize = 1_024;
 
-/// End of the reason for refusing a caller that has no cluster id.
+/// The end of the message that rejects a caller without a cluster id.
 const NO_CLUSTER_YET: &str = "is in no cluster yet";
 
 /// Serves other servers' connections.
@@ -67,7 +67,7 @@ pub(super) struct Server {
     told: Mutex<HashSet<IpAddr>>,
 }
 
-/// The reason to close a connection, with the text that both sides get.
+/// Why a connection is rejected, with the message that is both logged and sent to the peer.
 struct Rejection(Refusal, String);
 
 impl Server {
@@ -112,6 +112,7 @@ impl Server {
         let guest = admitted?;
         let accepted = self.accept(guest.purpose).map_err(gone)?;
         welcome(&mut writing, &accepted).await?;
+        // The peer now holds a member or non-member permit instead.
         drop(stranger);
         if guest.purpose.ends_with_welcome() {
             return Ok(());
@@ -124,7 +125,7 @@ impl Server {
         Ok(())
     }
 
-    /// Makes the welcome for a caller that is admitted for this purpose.
+    /// Builds the handshake response for an admitted caller.
     fn accept(&self, purpose: Purpose) -> std::io::Result<Welcome> {
         let cluster = self.answers.cluster();
         let initialized = self.answers.is_initialized() || self.courted.is_bound();
@@ -167,7 +168,7 @@ impl Server {
         }
     }
 
-    /// Gives the caller a place, if it belongs here.
+    /// Validates the hello and acquires a connection permit for the caller.
     fn admit(&self, hello: &Hello, address: IpAddr) -> Result<Guest, Rejection> {
         let Hello { from, purpose, .. } = *hello;
         if let Some(to) = hello.to.filter(|to| *to != self.id) {
@@ -200,9 +201,9 @@ impl Server {
         })
     }
 
-    /// Gives the caller's cluster, if this server has yet to enter it. A founder has an id for its
-    /// cluster before it asks for a vote, so a caller without one may only ask whether there is a
-    /// cluster.
+    /// Returns the caller's cluster id if this server has not joined a cluster yet. A bootstrapping
+    /// server has a cluster id before it requests votes, so a caller without one may only make
+    /// handshake-only requests.
     fn joining(&self, hello: &Hello) -> Result<Option<u128>, Rejection> {
         let (from, purpose) = (hello.from, hello.purpose);
         match (hello.cluster, self.answers.cluster()) {
@@ -220,13 +221,13 @@ impl Server {
         }
     }
 
-    /// Tells of it once for an address, and again after many others.
+    /// Logs a rejection, as a warning the first time for an address and at debug level after that.
     fn tell(&self, peer: SocketAddr, text: &str) {
         let mut told = lock(&self.told);
         if told.len() >= TOLD_MAX {
             told.clear();
         }
-        // During a bootstrap a server can call before it has the cluster's id. It retries by itself.
+        // During bootstrap, a server can call before it has the cluster id. It retries by itself.
         if !text.ends_with(NO_CLUSTER_YET) && told.insert(peer.ip()) {
             tracing::warn!("refused a connection for Raft of {peer}: {text}");
         } else {
@@ -246,7 +247,7 @@ impl ConnectionHandler for Server {
     }
 }
 
-/// Longest message of such a connection, in octets.
+/// Returns the maximum message size on a connection with this purpose.
 fn message_octets_max(purpose: Purpose) -> usize {
     match purpose {
         Purpose::Log => FRAME_OCTETS_MAX,

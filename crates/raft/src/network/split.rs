@@ -1,18 +1,18 @@
-//! Requests of a moderate length: openraft bounds the number of entries, not their octets.
+//! Splits large append requests. openraft limits the number of entries, but not their size.
 
 use openraft::EntryPayload;
 
 use super::bounded::ENTRIES_MAX;
 use crate::types::{AppendRequest, Entry, LogId};
 
-/// Octets of the entries of one request, unless one alone has more.
+/// Maximum bytes of entries in one request, unless a single entry is larger.
 const ENTRIES_OCTETS: usize = 1 << 20;
-/// What an entry takes beside its command, about.
+/// Approximate size of an entry without its payload.
 const AROUND: usize = 64;
-/// Octets of one server in a membership entry, about.
+/// Approximate size of one server in a membership entry.
 const OF_SERVER: usize = 128;
 
-/// Splits a request into consecutive ones of moderate length; at least one.
+/// Splits a request into one or more consecutive requests of limited size.
 pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     let few = request.entries.len() <= ENTRIES_MAX;
     if few && request.entries.iter().map(octets).sum::<usize>() <= ENTRIES_OCTETS {
@@ -42,7 +42,7 @@ pub(super) fn split(request: AppendRequest) -> Vec<AppendRequest> {
     parts
 }
 
-/// What an entry takes, about.
+/// Returns the approximate encoded size of an entry.
 pub(super) fn octets(entry: &Entry) -> usize {
     AROUND
         + match &entry.payload {
@@ -52,7 +52,7 @@ pub(super) fn octets(entry: &Entry) -> usize {
         }
 }
 
-/// Whether each entry comes right behind the one before.
+/// Returns whether the entries' indexes are contiguous from the previous log id.
 pub(super) fn is_in_order(request: &AppendRequest) -> bool {
     let mut previous = request.prev_log_id.map(|id| id.index);
     request.entries.iter().all(|entry| {

@@ -1,7 +1,7 @@
-//! Connections to one server for one purpose: opened when they are needed, one at a time.
+//! The connection to one server for one purpose, dialled on demand with one dial at a time.
 //!
-//! **Invariant**: a dial goes on after its callers have timed out, so that their next attempt finds
-//! the connection.
+//! **Invariant**: a dial continues after its callers have timed out, so that their next attempt
+//! finds the connection.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -25,16 +25,16 @@ use crate::peer::AskError;
 use crate::types::{ClusterRelation, Identity, ServerId};
 use crate::{Peers, lock};
 
-/// Longest wait for a connection and TLS. A lost first packet is repeated once within.
+/// Timeout for connecting, including TLS. It allows one retransmission of a lost SYN.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest wait for the welcome.
+/// Timeout for the handshake response.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Opens connections to servers.
 pub(super) struct Dialler {
     /// The id of this server.
     pub(super) id: ServerId,
-    /// Its cluster.
+    /// This server's cluster id.
     pub(super) cluster: watch::Receiver<Option<u128>>,
     pub(super) peers: Arc<dyn Peers>,
     pub(super) tls: Option<Tls>,
@@ -42,7 +42,7 @@ pub(super) struct Dialler {
     pub(super) tasks: Tasks,
 }
 
-/// A connection after the hello and the welcome.
+/// A connection that has completed the handshake.
 pub(super) struct GreetedConnection {
     reading: LinkReader,
     writing: LinkWriter,
@@ -51,8 +51,7 @@ pub(super) struct GreetedConnection {
 }
 
 impl Dialler {
-    /// Opens a connection and makes both sides known to each other. Also returns whether the
-    /// server has a log.
+    /// Connects and performs the handshake. Also returns whether the server has a log.
     ///
     /// # Errors
     /// [`AskError::NotSent`].
@@ -73,10 +72,11 @@ impl Dialler {
         met
     }
 
-    /// Asks the server there for its identity. It is told neither this server's cluster nor a proof.
+    /// Requests the identity of the server at `address`, sending it neither this server's cluster
+    /// id nor a proof.
     ///
     /// # Errors
-    /// It cannot be reached, does not answer, or another server is there.
+    /// The server is unreachable or does not respond, or a different server is at that address.
     pub(super) async fn identify(
         &self,
         id: ServerId,
@@ -151,7 +151,8 @@ impl Dialler {
     }
 }
 
-/// Whether the server that has accepted has a log; else why it has not accepted.
+/// Checks the handshake response. Returns whether the server has a log, or why the handshake
+/// failed.
 fn accepted(first: &First<Welcome>, hello: &Hello) -> Result<bool, String> {
     match first {
         First::Other(version) => Err(format!(
@@ -184,12 +185,12 @@ enum Slot {
     Open(Arc<Link>),
 }
 
-/// One server, for one purpose.
+/// The connection to one server for one purpose.
 pub(super) struct Target {
     pub(super) dialler: Arc<Dialler>,
     pub(super) id: ServerId,
     purpose: Purpose,
-    /// Where the log has it.
+    /// The server's address according to the log.
     known: Mutex<SocketAddr>,
     slot: Mutex<Slot>,
 }
@@ -210,12 +211,12 @@ impl Target {
         })
     }
 
-    /// The log has it there now.
+    /// Updates the server's address from the log.
     pub(super) fn set_known(&self, address: SocketAddr) {
         *lock(&self.known) = address;
     }
 
-    /// The connection; it is opened where there is none.
+    /// Returns the connection, dialling if there is none.
     ///
     /// # Errors
     /// [`AskError::NotSent`].
@@ -242,7 +243,7 @@ impl Target {
         dialled.ok_or_else(stopped)?
     }
 
-    /// Ends the connection, if there is one, with all that is under way on it.
+    /// Closes the connection, if there is one, along with its requests in flight.
     pub(super) fn hang_up(&self) {
         let mut slot = lock(&self.slot);
         if let Slot::Open(_) = *slot {
@@ -265,9 +266,10 @@ impl Target {
         done.send_replace(Some(made));
     }
 
-    /// Looks for the server where the log has it, and at the same time where gossip has it.
-    /// **Invariant**: gossip's word is a hint. The peer there must prove that it is the server before
-    /// it is told of the cluster.
+    /// Connects to the server at its address in the log, while checking its address in gossip.
+    ///
+    /// **Invariant**: gossip is only a hint. The peer at that address must prove that it is the
+    /// server before it is sent the cluster id.
     async fn meet(&self) -> Result<(GreetedConnection, bool), AskError> {
         let dialler = &self.dialler;
         let known = *lock(&self.known);

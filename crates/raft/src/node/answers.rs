@@ -1,4 +1,4 @@
-//! Answers the requests of other servers.
+//! Handles requests from other servers.
 
 use std::cmp::Ordering;
 use std::io;
@@ -36,11 +36,12 @@ impl Answers for Node {
         let (vote, committed) = (request.vote, request.leader_commit);
         let answer = self.core.library.append_entries(request).await;
         let answer = answer.map_err(failed)?;
-        // A sender with an older vote is no leader.
+        // A sender with an older vote is not the leader.
         if !matches!(answer, AppendResponse::HigherVote(_)) {
             *lock(&self.core.heard) = Some(clock::now());
             let metrics = self.core.library.metrics();
             let here = metrics.borrow_watched().local_committed;
+            // Once the log is complete, this server may stand for election.
             if self.core.recall.hear(&vote, committed, here) {
                 self.core.library.runtime_config().elect(true);
             }
@@ -57,7 +58,8 @@ impl Answers for Node {
             return Err(failed("this server has yet to get what is committed"));
         }
         let library = &self.core.library;
-        // A transfer wins even the votes of servers that hear a leader.
+        // A transfer wins votes even from servers that still hear a leader, so only a voter may
+        // claim one.
         if request.leadership_transfer && !self.core.is_voter(request.vote.leader_id.node_id) {
             return Err(failed("no voter, to which nobody hands the lead"));
         }
@@ -93,7 +95,7 @@ impl Answers for Node {
         self.kept.forget_checked();
         Kept::discard(&image);
         let installed = installed.map_err(failed)?;
-        // A sender with an older vote is no leader.
+        // A sender with an older vote is not the leader.
         if installed.vote == vote {
             *lock(&self.core.heard) = Some(clock::now());
         }
@@ -111,7 +113,7 @@ impl Answers for Node {
     async fn propose(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, ProposeError>> {
         let limit = self.core.deadline;
         let error = |fate| match fate {
-            // The follower waits for another leader.
+            // The follower will wait for another leader.
             SubmitError::NotLeading | SubmitError::Stopped | SubmitError::NoRoom => {
                 ProposeError::NoLeader
             }
@@ -168,16 +170,16 @@ impl Answers for Node {
 }
 
 impl Node {
-    /// Keeps in which cluster this server is, and says so to others from then on.
+    /// Persists the cluster id, and presents it to other servers from then on.
     pub(super) async fn set_cluster(&self, cluster: u128) -> io::Result<()> {
         self.log.set_cluster(cluster).await?;
         self.cluster.send_replace(Some(cluster));
         Ok(())
     }
 
-    /// While the disk is full nothing new is taken in. openraft would keep each message, also one
-    /// without entries, until what came before it lasts; and what it applies meanwhile would be on no
-    /// disk here.
+    /// Rejects requests while the disk is full. openraft would buffer every message, even an empty
+    /// one, until earlier ones are durable, and anything it applied meanwhile would not be on the
+    /// local disk.
     fn check_room(&self) -> Result<(), NodeFailure> {
         if self.core.is_full() {
             return Err(failed("the disk of this server is full"));
@@ -185,7 +187,8 @@ impl Node {
         Ok(())
     }
 
-    /// openraft takes entries that no leader can have for a reason to cut off what is committed.
+    /// Rejects entries that contradict the committed log, since openraft would truncate committed
+    /// entries for them.
     fn validate_entries(&self, request: &AppendRequest) -> Result<(), NodeFailure> {
         let metrics = self.core.library.metrics();
         let metrics = metrics.borrow_watched();
@@ -204,8 +207,8 @@ impl Node {
         Err(failed("the entries contradict what is committed"))
     }
 
-    /// openraft takes a snapshot that no leader can have for a reason to stop for good, and one that
-    /// cannot be read when it is installed as well.
+    /// Rejects a snapshot that no leader could have, or that cannot be read, since either would
+    /// stop openraft permanently.
     async fn validate_snapshot(
         &self,
         vote: &Vote,
@@ -229,7 +232,7 @@ impl Node {
     }
 }
 
-/// Whether both positions may be in one log: leaders do not go back in it.
+/// Returns whether both ids can be in one log, in which leaders never decrease.
 fn agrees(id: &LogId, committed: &LogId) -> bool {
     match id.index.cmp(&committed.index) {
         Ordering::Less => id.leader_id <= committed.leader_id,

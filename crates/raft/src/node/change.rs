@@ -1,4 +1,4 @@
-//! Founds the cluster, changes its servers, and hands over the lead.
+//! Bootstraps the cluster, changes its membership, and transfers leadership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use crate::core::Core;
 use crate::types::{Contact, LogId, Peer, SERVERS_MAX, ServerId, Types};
 use crate::{Change, ChangeError};
 
-/// Longest wait for a change to be committed.
+/// Maximum wait for a change to be committed.
 const CHANGE: Duration = Duration::from_secs(10);
-/// Longest wait for another server to lead.
+/// Maximum wait for another server to become the leader.
 const STEP_DOWN: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// Founds the cluster. Must run on the thread of openraft.
+    /// Bootstraps the cluster. Must run on openraft's thread.
     pub(crate) async fn found(&self, servers: BTreeMap<ServerId, Peer>) -> Result<(), ChangeError> {
         let held = self.changing.try_lock();
         let _held = held.map_err(|_| ChangeError::UnderWay)?;
@@ -39,6 +39,8 @@ impl Node {
             return Err(too_many());
         }
         let alone = servers.len() == 1;
+        // The cluster id must exist before any vote is requested, or other servers reject the
+        // connection.
         if self.log.cluster().is_none() {
             self.set_cluster(rand::random()).await.map_err(failed)?;
         }
@@ -55,7 +57,7 @@ impl Node {
         Ok(())
     }
 
-    /// See [`super::super::Raft::change`]. Goes on where the caller gives up.
+    /// See [`super::super::Raft::change`]. Continues even if the caller is cancelled.
     pub(crate) async fn change(&self, change: Change) -> Result<(), ChangeError> {
         let held = Arc::clone(&self.changing).try_lock_owned();
         let held = held.map_err(|_| ChangeError::UnderWay)?;
@@ -67,8 +69,8 @@ impl Node {
         .await
     }
 
-    /// Runs `work` on the thread of openraft: it goes on though the caller gives up, and its timers
-    /// are those of openraft.
+    /// Runs `work` on openraft's thread, where it continues even if the caller is cancelled and
+    /// uses openraft's clock.
     pub(crate) async fn change_on_thread<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T, ChangeError>> + Send + 'static,
@@ -77,7 +79,7 @@ impl Node {
         done.unwrap_or_else(|| Err(failed("this server stops")))
     }
 
-    /// Runs `work` on the thread of openraft, by its clock; `None` if that thread has ended.
+    /// Runs `work` on openraft's thread, using its clock. Returns `None` if that thread has exited.
     pub(crate) async fn on_thread<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -87,7 +89,7 @@ impl Node {
 }
 
 impl Core {
-    /// See [`crate::core::recall::Recall::begin`].
+    /// Marks the log as complete and lets this server stand for election.
     pub(super) fn begin(&self) {
         self.recall.begin();
         self.library.runtime_config().elect(true);
@@ -106,7 +108,7 @@ impl Core {
             let contact = Contact {
                 answers: silent.is_some_and(|silent| silent < self.timers.silence),
                 silent,
-                // A server that was never reached has no place, not the first one.
+                // A server that was never reached has no match index, rather than index 0.
                 matched: matched.as_ref().map(|matched| Index(matched.index)),
             };
             (*id, contact)
@@ -114,7 +116,7 @@ impl Core {
         others.map(contact).collect()
     }
 
-    /// Whether the server is in the cluster, or one more may be.
+    /// Returns whether `id` is already a member, or there is capacity for another.
     fn has_room_for(&self, id: ServerId) -> bool {
         let metrics = self.library.metrics();
         let metrics = metrics.borrow_watched();
@@ -132,7 +134,7 @@ impl Core {
             }
             Change::Remove(ids) => (ChangeMembers::RemoveNodes(ids), true),
             Change::Update(id, peer) => (ChangeMembers::SetNodes([(id, peer)].into()), true),
-            // Nothing on top of the change that was begun, so that only its end is left.
+            // An empty change, which only completes the one in progress.
             Change::Settle => (ChangeMembers::AddVoterIds(BTreeSet::new()), true),
         };
         let changed = timeout(CHANGE, self.library.change_membership(members, retain)).await;
@@ -149,7 +151,7 @@ impl Core {
         let contacts = self.contacts();
         let status = Arc::clone(&self.status.borrow());
         let voters = status.servers.iter().filter(|server| server.voter);
-        // One that does not answer could not take over.
+        // Choose the most up-to-date voter that is responding.
         let others = voters.filter_map(|server| {
             let contact = contacts.get(&server.id).filter(|it| it.answers)?;
             Some((contact.matched?, server.id))

@@ -1,4 +1,4 @@
-//! Decides when this server has lost the leader: see [`Status::leader_lost`].
+//! Detects when this server has lost the leader. See [`Status::leader_lost`].
 
 use std::time::Duration;
 
@@ -9,14 +9,15 @@ use herald_types::Index;
 use crate::core::timers::Timers;
 use crate::status::{Role, Status};
 
-/// Time for which a follower may apply nothing although more is committed. Installing a large
-/// snapshot takes seconds.
+/// How long a follower may apply nothing while more is committed. Installing a large snapshot takes
+/// seconds.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Tells an election, which reads wait out, from a server that no longer sees the cluster's writes.
+/// Distinguishes an election, which reads wait out, from a server that no longer sees the cluster's
+/// writes.
 #[derive(Debug)]
 pub(super) struct LossDetector {
-    /// Time without a leader that still counts as an election.
+    /// How long the absence of a leader still counts as an election.
     grace: Duration,
     had_leader: bool,
     leaderless_since: Option<Instant>,
@@ -27,8 +28,8 @@ pub(super) struct LossDetector {
 impl LossDetector {
     pub(super) fn new(timers: Timers) -> Self {
         Self {
-            // A follower misses its leader after `silence`, when an election is already under way.
-            // This leaves room for two more rounds of it.
+            // A follower notices that its leader is gone only after the maximum silence, when an
+            // election has already started. This allows for two more rounds.
             grace: timers.silence + timers.heartbeat,
             had_leader: false,
             leaderless_since: None,
@@ -37,9 +38,9 @@ impl LossDetector {
         }
     }
 
-    /// Takes the status at `now`, and returns whether the leader is lost.
+    /// Records the status at `now`, and returns whether the leader is lost.
     pub(super) fn update(&mut self, status: &Status, now: Instant) -> bool {
-        // A server that starts has lost nothing: its reads wait for the first leader.
+        // A starting server has lost nothing: its reads wait for the first leader.
         self.had_leader |= status.leader.is_some();
         let is_leaderless = self.had_leader && status.leader.is_none();
         // Heartbeats may arrive while entries do not, or cannot be applied.
@@ -61,7 +62,8 @@ mod tests {
     use crate::ServerId;
     use herald_base::clock;
 
-    /// Feeds a detector `(milliseconds, has a leader, applied, committed)`, and gives its verdicts.
+    /// Feeds a detector `(milliseconds, has a leader, applied, committed)` steps, and returns its
+    /// verdicts.
     fn verdicts<const N: usize>(steps: [(u64, bool, u64, u64); N]) -> [bool; N] {
         let (mut detector, start) = (LossDetector::new(Timers::new(1)), clock::now());
         steps.map(|(millis, has_leader, applied, committed)| {
@@ -81,7 +83,7 @@ mod tests {
             (0, false, 0, 0),
             (9_000, false, 0, 0),
             (9_100, true, 1, 1),
-            // The process was paused: the time counts from when it notices.
+            // The process was paused. The time counts from when it notices.
             (20_000, false, 1, 1),
             (20_800, false, 1, 1),
             (20_850, true, 1, 1),

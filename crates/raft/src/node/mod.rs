@@ -1,11 +1,12 @@
-//! One server's part: openraft with its log, its state machine and its thread.
+//! One server's Raft node: openraft with its log, its state machine and its thread.
 //!
-//! Owns the start and the end of all that; `observe` publishes the status with `loss`, `answers`
-//! serves other servers, `reads` finds out how fresh a read must be, `change` changes the servers.
+//! This module starts and stops all of them. `observe` publishes the status, using `loss` to detect
+//! a lost leader. `handlers` serves other servers, `reads` finds the index that a read must see,
+//! and `membership` changes the set of servers.
 //!
-//! **Invariant**: openraft runs on a thread of its own. Elections hang on its heartbeats, and a
-//! runtime that is busy with HTTP would send them late; here the scheduler of the system gives it its
-//! turn beside any number of busy threads.
+//! **Invariant**: openraft runs on its own thread. Elections depend on its heartbeats, which a
+//! runtime that is busy with HTTP would send late. The OS scheduler gives a separate thread its
+//! share however many others are busy.
 
 mod answers;
 mod change;
@@ -30,23 +31,23 @@ use super::types::Peer;
 pub(super) use start::start;
 pub use storage::Storage;
 
-/// One server.
+/// One server's Raft node.
 pub(super) struct Node {
     pub(super) core: Core,
     porter: ForwardInbox,
     log: LogStore,
-    /// Tells the network of the cluster that this server is in.
+    /// Publishes this server's cluster id to the network.
     cluster: watch::Sender<Option<u128>>,
     /// The name and address of this server.
     peer: Peer,
     kept: Kept,
     reads: reads::Reads,
-    /// The thread of openraft.
+    /// The runtime on openraft's thread.
     runtime: tokio::runtime::Handle,
-    /// Held during a change of the servers.
+    /// Held during a membership change.
     changing: Arc<tokio::sync::Mutex<()>>,
-    /// Until then this server gives no vote.
+    /// This server grants no vote before this time.
     votes_from: Option<Instant>,
-    /// Ends the thread.
+    /// Stops the thread when dropped.
     running: DropGuard,
 }

@@ -24,7 +24,7 @@ use crate::state_machine::ApplyProgress;
 use crate::status::{Role, Server, Status};
 use crate::types::Types;
 
-/// Starts the tasks on the thread of openraft, with which they end.
+/// Spawns the observer tasks on openraft's thread, with which they end.
 pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
     show(&core.status, metrics);
     let log = core.log.clone();
@@ -50,18 +50,17 @@ pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
     drop(handle.spawn(leave_lead(core.clone())));
 }
 
-/// Leaves the lead to another server while the disk is full.
+/// Transfers leadership to another server while the disk is full.
 async fn leave_lead(core: Core) {
     let mut log = core.log.clone();
-    // The sender goes with the log.
+    // The loop ends when the log drops its sender.
     while { log.wait_for(|now| *now == Condition::Full).await }.is_ok() {
         core.step_down().await;
         tokio::time::sleep(core.timers.silence).await;
     }
 }
 
-/// Asks for a snapshot when enough octets were applied, and for the log to be made shorter where it
-/// has too many behind one; openraft counts the entries.
+/// Triggers snapshots and log purges by bytes applied. openraft does the same by entry count.
 async fn bound_log(core: Core, told: ApplyProgress) {
     let library = &core.library;
     loop {
@@ -69,7 +68,7 @@ async fn bound_log(core: Core, told: ApplyProgress) {
         if told.volume().wants_snapshot() && library.trigger().snapshot().await.is_err() {
             return;
         }
-        // What is in no snapshot stays.
+        // Entries that no snapshot covers are retained.
         let beyond = told.volume().beyond();
         if let Some(index) = beyond
             && library.trigger().purge_log(index.0).await.is_err()
@@ -108,15 +107,15 @@ struct Observer {
 }
 
 impl Observer {
-    /// Until openraft ends.
+    /// Publishes the status until openraft stops.
     async fn run(mut self) {
         let mut all = self.core.library.metrics();
         let mut server = self.core.library.server_metrics();
         let mut applied = self.core.applied.subscribe();
         loop {
-            // Positions and contact are polled; a new leader shows at once. An unconfirmed leader
-            // looks at each change, to see its quorum early. The first applied entry shows at once
-            // too, since reads wait for it.
+            // Indexes and contact times are polled, but a new leader is published immediately. An
+            // unconfirmed leader wakes at every change, to see its quorum early. The first applied
+            // entry is published immediately too, since reads wait for it.
             let unconfirmed = self.look();
             let empty = self.core.status.borrow().applied == Index::ZERO;
             let pause = tokio::time::sleep(self.core.timers.heartbeat);
@@ -137,10 +136,10 @@ impl Observer {
         self.tell(status);
     }
 
-    /// Logs why openraft has ended, unless it was asked to.
+    /// Logs why openraft stopped, unless it was asked to.
     async fn log_end(&self) {
-        // Its figures no longer tell, but a question is answered with the cause. openraft logs each
-        // question to a server that has stopped as an error of its own, which it is not.
+        // Its metrics no longer update, but any request fails with the cause. Logging is disabled
+        // for the request, since openraft would report it as an error of its own.
         let asked = self.core.library.is_initialized();
         let Err(cause) = asked.with_subscriber(Dispatch::none()).await else {
             return;
@@ -153,7 +152,8 @@ impl Observer {
         }
     }
 
-    /// Tells what openraft says of itself now. Whether it leads without being sure of it.
+    /// Publishes openraft's current state. Returns whether this server is a leader that no quorum
+    /// has confirmed.
     fn look(&mut self) -> bool {
         let metrics = self.core.library.metrics().borrow_watched().clone();
         let status = self.status(&metrics);
@@ -180,7 +180,7 @@ impl Observer {
             ServerState::Leader if within(self.core.timers.lease) => {
                 (Role::Leader, Some(self.core.id))
             }
-            // It leads by name only: it could not tell whether there is another one by now.
+            // The lease has expired, so another leader may have been elected.
             ServerState::Leader => (Role::Follower, None),
             state => {
                 let leader = metrics.current_leader;
@@ -194,7 +194,8 @@ impl Observer {
                 (role, leader.filter(|leader| *leader != self.core.id))
             }
         };
-        // Not where gossip has it: writes and the cluster's id go there.
+        // Use the address in the log, not in gossip, since writes and the cluster id are sent
+        // there.
         let leads = leader.and_then(|leader| membership.get_node(&leader));
         let address = leads.map(|peer| peer.address);
         let index = |id: Option<u64>| Index(id.unwrap_or(0));
@@ -216,13 +217,13 @@ impl Observer {
         }
     }
 
-    /// Publishes the status. Positions and contact alone wake no subscriber, except for the first
-    /// position.
+    /// Publishes the status. Changes to indexes or contact time alone wake no subscriber, except
+    /// for the first applied index.
     fn tell(&mut self, mut status: Status) {
         status.leader_lost = self.loss.update(&status, clock::now());
         self.core.status.send_if_modified(|told| {
-            // Leaders and followers measure contact differently. One that has just changed its role
-            // has no measure yet, but its state is no older than before.
+            // Leaders and followers measure contact differently. A server that has just changed
+            // role has no measurement yet, but its state is no older than before.
             status.heard = status.heard.max(told.heard);
             if status.leader != told.leader {
                 self.log_leader(&status);
@@ -245,7 +246,7 @@ impl Observer {
     fn log_leader(&self, status: &Status) {
         let term = status.term;
         let Some(leader) = status.leader else {
-            // A stop is logged elsewhere, and a server that leaves is not told of leaders any more.
+            // A stop is logged elsewhere, and a leaving server no longer hears from leaders.
             if status.role != Role::Stopped && !self.core.leaving.load(Ordering::Relaxed) {
                 tracing::warn!("no server leads, term {term}: writes fail, DNS goes on");
             }
@@ -253,7 +254,7 @@ impl Observer {
         };
         self.leader_changes.inc();
         let known = status.servers.iter().find(|server| server.id == leader);
-        // One that is new hears from the leader before it is told the names.
+        // A new server hears from the leader before it learns the servers' names.
         let name = known.map_or_else(|| leader.to_string(), |server| server.peer.name.clone());
         tracing::info!("server {name} leads, term {term}");
     }

@@ -1,6 +1,7 @@
-//! How fresh a read must be: the position that it has to see, from the leader.
+//! Obtains from the leader the index that a read must see.
 //!
-//! **Invariant**: a round serves only the reads that came before it began; later ones share the next.
+//! **Invariant**: a round serves only the reads that arrived before it started. Later ones share
+//! the next round.
 
 use std::time::Duration;
 
@@ -16,12 +17,12 @@ use super::Node;
 use crate::FreshError;
 use crate::core::{Core, Destination};
 
-/// Reads that may wait for a round.
+/// Maximum reads waiting for a round.
 const WAITING_MAX: usize = 8_192;
 
 type PendingRead = oneshot::Sender<Result<Index, FreshError>>;
 
-/// The reads that wait for a round, by consistency.
+/// The queues of reads waiting for a round, by consistency mode.
 #[derive(Debug)]
 pub(super) struct Reads {
     leased: mpsc::Sender<PendingRead>,
@@ -29,7 +30,7 @@ pub(super) struct Reads {
 }
 
 impl Reads {
-    /// Starts the tasks on the thread of openraft, with which they end.
+    /// Spawns one task per queue on openraft's thread, with which they end.
     pub(super) fn start(core: &Core) -> Self {
         let start = |consistency| {
             let (queue, waiting) = mpsc::channel(WAITING_MAX);
@@ -49,14 +50,14 @@ async fn serve(core: Core, consistency: Consistency, mut queue: mpsc::Receiver<P
     while queue.recv_many(&mut waiting, WAITING_MAX).await > 0 {
         let index = core.round(consistency).await;
         for caller in waiting.drain(..) {
-            // One that has given up does not listen any more.
+            // The caller may have been cancelled.
             drop(caller.send(index.clone()));
         }
     }
 }
 
 impl Core {
-    /// Asks the leader once.
+    /// Requests the read index from the leader, once.
     async fn round(&self, consistency: Consistency) -> Result<Index, FreshError> {
         match self.way() {
             Destination::Here => self.read_index(consistency).await,
@@ -76,8 +77,8 @@ impl Core {
         }
     }
 
-    /// The position that a read must see, if this server leads: under its lease, or once a majority
-    /// has confirmed it.
+    /// Returns the index that a read must see, if this server is the leader: under its lease, or
+    /// after a majority has confirmed it.
     pub(super) async fn read_index(&self, consistency: Consistency) -> Result<Index, FreshError> {
         if !self.status.borrow().leads() {
             return Err(FreshError::NoLeader);
@@ -101,8 +102,8 @@ impl Core {
 }
 
 impl Node {
-    /// Joins one round under this server's own lease, without a task or a timer: most reads are such.
-    /// Gives `None` where the read must wait or try again.
+    /// The fast path for most reads: joins one round under this server's own lease, without a task
+    /// or a timer. Returns `None` if the read must wait or retry.
     pub(crate) async fn fresh_at_once(&self, consistency: Consistency) -> Option<Index> {
         if consistency != Consistency::Default || !self.core.status.borrow().leads() {
             return None;
@@ -134,8 +135,8 @@ impl Node {
             };
             let round = tokio::select! {
                 biased;
-                // The hold is for elections. Where this server is cut off, others go on writing, and
-                // the caller must learn that in time to ask them, or to give up its lock.
+                // The hold timeout is for elections. If this server is partitioned, the others keep
+                // writing, and the caller must find out in time to ask them or to give up its lock.
                 () = self.core.leader_lost() => return Err(FreshError::NoLeader),
                 round = tokio::time::timeout_at(until, round) => round,
             };

@@ -1,4 +1,4 @@
-//! Starts one server on what it has kept: state machine, then library, on its thread.
+//! Starts a server from its storage: first the state machine, then openraft, on its own thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +24,10 @@ use crate::state_machine::{ApplyProgress, StateMachine, recover};
 use crate::types::Types;
 use crate::{Raft, StartError, network};
 
-/// Longest time for openraft to end.
+/// Maximum wait for openraft to shut down.
 const END: Duration = Duration::from_secs(5);
 
-/// Longest time for openraft to tell what it has read.
+/// Maximum wait for openraft to report the log that it has read.
 const TELL: Duration = Duration::from_secs(10);
 
 /// A network over which openraft can send entries, votes and snapshots.
@@ -41,11 +41,11 @@ impl<N: RaftNetworkFactory<Types, Network: NetSnapshot<Types, SnapshotData = Ima
 {
 }
 
-/// The transport, the client for questions to other servers, and the cluster id that both present.
+/// The transport, the client for requests to other servers, and the cluster id that both present.
 type Wires<N> = (N, Arc<dyn Asks>, watch::Sender<Option<u128>>);
 
-/// Starts the server on a thread of its own. Once this returns, what was kept is applied up to
-/// where it was known to be committed.
+/// Starts the server on its own thread. On return, the log has been applied up to the last known
+/// commit index.
 ///
 /// # Errors
 /// [`StartError`].
@@ -80,7 +80,8 @@ pub(crate) async fn start(
     started.await.map_err(gone)?
 }
 
-/// Reports the start, and shuts openraft down once the agent stops or the node is dropped.
+/// Reports the result of the start, then shuts openraft down once the agent stops or the node is
+/// dropped.
 async fn run(
     opened: Result<Raft, StartError>,
     ready: oneshot::Sender<Result<Raft, StartError>>,
@@ -91,7 +92,7 @@ async fn run(
     };
     let (library, log) = (node.core.library.clone(), node.log.clone());
     let running = node.running.token().clone();
-    // If the caller has gone, the node is dropped here, which ends the wait below.
+    // If the caller is gone, the node is dropped here, which ends the wait below.
     drop(ready.send(opened));
     tokio::select! {
         () = stopping.cancelled() => {}
@@ -128,6 +129,7 @@ async fn open(
     let library_config = Arc::new(library_config.map_err(log_error)?);
     let library = Library::new(config.id, library_config, network, log.clone(), machine);
     let library = library.await.map_err(log_error)?;
+    // A server that may be missing entries must not stand for election.
     library.runtime_config().elect(recall.is_whole());
     // openraft reports the log only once it runs. Wait for that, or a caller would see no servers
     // right after the start.
@@ -155,8 +157,8 @@ async fn open(
     };
     observe::start(&core, told, metrics);
     let (proposer, porter) = proposer::start(&config.bounds, core.clone(), metrics);
-    // Just before it ended, this server may have promised a leader to give no other vote during the
-    // lease.
+    // Just before it stopped, this server may have promised a leader not to vote for another during
+    // the lease.
     let promised = log.has_promised();
     let node = Node {
         reads: reads::Reads::start(&core),

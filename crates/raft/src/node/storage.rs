@@ -1,4 +1,4 @@
-//! Opens a server's log and newest snapshot before it meets others.
+//! Opens a server's log and latest snapshot, before it contacts other servers.
 
 use std::path::Path;
 
@@ -12,8 +12,8 @@ use crate::log_store::{Claim, LogStore, remedy};
 use crate::snapshots::{Kept, LoadedSnapshot};
 use crate::{Config, StartError};
 
-/// The log and the newest snapshot of a server that has not started yet. No other process can open
-/// them meanwhile.
+/// The log and latest snapshot of a server that has not started yet. No other process can open them
+/// while this exists.
 #[derive(derive_more::Debug)]
 #[debug("Storage {{ .. }}")]
 pub struct Storage {
@@ -25,14 +25,15 @@ pub struct Storage {
 }
 
 impl Storage {
-    /// Takes the directory that `config` names, which is made if there is none, and reads and checks
-    /// all of the log. Its thread ends with `tasks`.
+    /// Locks the directory that `config` names, creating it if necessary, and reads and verifies
+    /// the whole log. The log's thread ends with `tasks`.
     ///
     /// # Errors
-    /// [`StartError`]: another process has the directory, it is another server's, or damaged.
+    /// [`StartError`]: the directory is locked by another process, belongs to another server, or is corrupt.
     pub async fn open(config: Config, tasks: &Tasks) -> Result<Self, StartError> {
         let (mut log, kept, loaded) = open_kept(&config, tasks).await?;
         let fresh = log.owner().is_none() && !log.has_promised();
+        // Write the marker before the owner. Once there is an owner, the log no longer looks fresh.
         let recall = Recall::open(config.directory.as_deref(), fresh).map_err(log_error)?;
         own(&log, &config).await?;
         let reaches = loaded.as_ref().and_then(|loaded| loaded.meta.last_log_id);
@@ -50,7 +51,7 @@ impl Storage {
     }
 }
 
-/// Opens the log, and reads the newest snapshot beside it: both take their time, and neither needs
+/// Opens the log and reads the latest snapshot concurrently, since both are slow and neither needs
 /// the other.
 async fn open_kept(
     config: &Config,
@@ -71,7 +72,7 @@ async fn open_kept(
     Ok((log, kept, loaded))
 }
 
-/// Makes the log this server's, unless it is another one's.
+/// Records this server as the log's owner, or fails if the log is another server's.
 async fn own(log: &LogStore, config: &Config) -> Result<(), StartError> {
     match log.owner() {
         Some(owner) if owner != config.id => Err(StartError::Log(format!(
@@ -89,7 +90,7 @@ pub(super) fn log_error(error: impl std::fmt::Display) -> StartError {
     StartError::Log(error.to_string())
 }
 
-/// The log begins behind what the snapshots hold.
+/// Returns the error message for a log that starts after the latest snapshot ends.
 fn gap(config: &Config) -> String {
     let directory = directory(config);
     format!(

@@ -1,7 +1,7 @@
-//! Takes commands into a bounded queue, and what has gathered to the leader in one go: into the log
-//! here, or in one message to another server.
+//! Queues commands, with limits, and passes them to the leader in batches: into the local log, or
+//! in one message to another server.
 //!
-//! **Invariant**: a command is given away again only if it cannot have been carried out before.
+//! **Invariant**: a command is retried only if it cannot have been committed.
 
 mod sender;
 
@@ -25,27 +25,28 @@ use super::error::ProposeError;
 pub use sender::APPLIED_HERE;
 use sender::Sender;
 
-/// Batches of other servers that may wait; further ones wait before that.
+/// Maximum queued batches from other servers. Further ones wait.
 const BROUGHT_MAX: usize = 64;
 
-/// Octets of one command in its stored form. What is in the log must fit into one message to the
-/// other servers, or they would wait for it for ever.
+/// Maximum size of an encoded command. Every log entry must fit in one message, or the other
+/// servers would wait for it forever.
 pub(super) const COMMAND_OCTETS_MAX: usize = 4 << 20;
 
-/// Bytes of commands that wait, in the queue or in the log, whether their callers are still there or not.
+/// Maximum bytes of pending commands, in the queue or in the log, whether or not their callers are
+/// still waiting.
 const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
-/// Bounds of the queue of commands.
+/// Limits of the proposal queue.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct Bounds {
-    /// Commands that may wait; further ones are refused at once. Default 4,096.
+    /// Maximum queued commands. Further ones are rejected immediately. Default 4,096.
     #[default(4_096)]
     pub queue_length_max: usize,
-    /// Commands of one server that are given to the leader together. Default 512; the leader adds
-    /// what another server has brought.
+    /// Maximum commands from one server in a batch. Default 512. The leader adds those that other
+    /// servers have forwarded.
     #[default(512)]
     pub batch_length_max: usize,
-    /// Longest wait for an outcome where the request names no deadline. Default 10 s.
+    /// How long to wait for an outcome if the request has no deadline. Default 10 s.
     #[default(Duration::from_secs(10))]
     pub deadline: Duration,
 }
@@ -60,27 +61,27 @@ pub(super) struct Proposer {
     counts: Counts,
 }
 
-/// Commands that had no outcome.
+/// Counts the commands that had no outcome.
 #[derive(Clone, Debug, Default)]
 struct Counts {
     refused: Counter,
     late: Counter,
 }
 
-/// A command on its way.
+/// A command in the queue.
 #[derive(Debug)]
 struct QueuedCommand {
     command: Bytes,
-    /// Shared with the caller, which keeps it from one attempt to the next.
+    /// Shared with the caller, which holds it across retries.
     reservation: Arc<Reservation>,
     caller: Caller,
 }
 
-/// A caller that waits for an outcome; it gets an answer whatever happens.
+/// A caller waiting for an outcome. It gets a result even if this is dropped.
 #[derive(Debug)]
 struct Caller {
     answer: Option<oneshot::Sender<Result<Outcome, SubmitError>>>,
-    /// Whether the command was given to a leader, so that it may have been carried out.
+    /// Whether the command was passed to a leader, and so may have been applied.
     sent: bool,
     /// See [`RequestContext::leader_only`].
     leader_only: bool,
@@ -93,7 +94,7 @@ impl Caller {
 
     fn answer(mut self, result: Result<Outcome, SubmitError>) {
         if let Some(answer) = self.answer.take() {
-            // A caller that gave up does not listen any more.
+            // The caller may have been cancelled.
             drop(answer.send(result));
         }
     }
@@ -112,7 +113,7 @@ impl Drop for Caller {
     }
 }
 
-/// Commands that another server has brought to this one, since it leads.
+/// Commands that a follower has forwarded to this server as its leader.
 #[derive(Debug)]
 struct Brought {
     commands: Vec<Bytes>,
@@ -120,7 +121,7 @@ struct Brought {
     answer: oneshot::Sender<Vec<Result<Outcome, SubmitError>>>,
 }
 
-/// Takes what other servers bring. Clones share the queue.
+/// Receives commands forwarded by other servers. Clones share the queue.
 #[derive(Clone)]
 pub(super) struct ForwardInbox {
     queue: mpsc::Sender<Brought>,
@@ -128,8 +129,8 @@ pub(super) struct ForwardInbox {
 }
 
 impl ForwardInbox {
-    /// Gives commands to the log, if this server leads, and waits for their outcomes. One result
-    /// each.
+    /// Appends commands to the log if this server is the leader, and waits for their outcomes.
+    /// Returns one result per command.
     pub(super) async fn bring(&self, commands: Vec<Bytes>) -> Vec<Result<Outcome, SubmitError>> {
         let count = commands.len();
         let (answer, outcomes) = oneshot::channel();
@@ -150,7 +151,7 @@ impl ForwardInbox {
     }
 }
 
-/// Starts the queue on the thread of openraft, with which it ends.
+/// Spawns the queue's task on openraft's thread, with which it ends.
 pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer, ForwardInbox) {
     let (queue, queued) = mpsc::channel(bounds.queue_length_max);
     let (porter, brought) = mpsc::channel(BROUGHT_MAX);
@@ -174,7 +175,7 @@ pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer
     )
 }
 
-/// Shows how many commands wait. Does not keep the queue open.
+/// Registers the queue length gauge. It holds only a weak sender, so that the queue can close.
 #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
 fn show_queue(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) {
     let queue = queue.downgrade();
@@ -198,11 +199,11 @@ impl Counts {
 }
 
 impl Proposer {
-    /// Queues `command` and waits for its outcome; while there is no leader, for one, at most
-    /// `hold`.
+    /// Queues `command` and waits for its outcome. If there is no leader, waits for one up to the
+    /// hold timeout.
     ///
     /// # Errors
-    /// [`ProposeError`]; only after `Deadline` may the command have changed state.
+    /// [`ProposeError`]. The command may have changed state only after `Deadline`.
     pub(super) async fn propose(
         &self,
         context: &RequestContext,
@@ -212,7 +213,7 @@ impl Proposer {
         let start = clock::now();
         let hold_until = start + limit.min(self.core.hold);
         let encoded = stored::encode(&command);
-        // Only the encoded form is counted, so the other must not wait with it.
+        // Only the encoded form counts towards the backlog, so free the original before waiting.
         drop(command);
         validate_size(&encoded)?;
         let Some(reservation) = self.backlog.try_hold(encoded.len()).map(Arc::new) else {
@@ -245,7 +246,7 @@ impl Proposer {
                 Err(SubmitError::NoRoom) if clock::now() >= hold_until => {
                     return Err(ProposeError::NoRoom);
                 }
-                // Room may be made, or another server lead.
+                // Disk space may be freed, or another server may become the leader.
                 Err(SubmitError::NotLeading | SubmitError::NoRoom) => {
                     let wait = self.core.wait_for_leader();
                     drop(timeout_at(hold_until, wait).await);
@@ -254,7 +255,7 @@ impl Proposer {
         }
     }
 
-    /// One way through the queue.
+    /// Makes one attempt through the queue.
     async fn try_once(
         &self,
         context: &RequestContext,
@@ -294,6 +295,8 @@ impl Proposer {
     }
 }
 
+/// Checks that an encoded command fits in one log entry.
+///
 /// # Errors
 /// [`ProposeError::TooLarge`].
 pub(super) fn validate_size(command: &Bytes) -> Result<(), ProposeError> {

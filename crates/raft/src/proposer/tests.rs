@@ -24,7 +24,7 @@ async fn started(tasks: &Tasks) -> (Raft, Reader) {
     (raft, reader)
 }
 
-/// A proposer whose queue nobody drains.
+/// Returns a proposer whose queue is never drained.
 fn stuck(raft: &Raft, queue_length_max: usize) -> (Proposer, mpsc::Receiver<QueuedCommand>) {
     let (queue, queued) = mpsc::channel(queue_length_max);
     let proposer = Proposer {
@@ -124,12 +124,12 @@ async fn commands_count_by_their_bytes_also_after_their_callers_have_gone() {
 #[tokio::test]
 async fn a_corrupt_catalog_stops_writes_while_reads_go_on() {
     let tasks = Tasks::new();
-    // The first command comes at 2, behind what is applied.
+    // The first command gets index 2, which is below the applied index.
     let (mut writer, reader) = open_server();
     writer.apply(vec![(Index(7), command())]).unwrap();
     let raft = raft::alone(writer, &Metrics::new(), &tasks).await;
     let context = RequestContext::default();
-    // It stands in the log: another release may apply it.
+    // The command is in the log, and another release might apply it.
     let outcome = raft.propose(&context, command()).await;
     assert!(matches!(outcome, Err(ProposeError::Deadline { .. })));
     let mut status = raft.status_changed();

@@ -1,6 +1,7 @@
-//! The head of a snapshot: what it is a picture of. Its own explicit encoding, little endian, so
-//! that neither openraft nor a derive decides what is on disk:
-//! `{"hrldsnap", format u16, length u32, body, crc32c u32}`, the checksum over all before it.
+//! The snapshot header, which holds the last log id and the membership. It has an explicit
+//! little-endian encoding, so that neither openraft nor a derive determines the on-disk format:
+//! `{"hrldsnap", format u16, length u32, body, crc32c u32}`. The checksum covers everything before
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
@@ -12,24 +13,24 @@ use crate::types::{LogId, Peer, ServerId, SnapshotMeta, StoredMembership, Types}
 
 const MAGIC: [u8; 8] = *b"hrldsnap";
 const FORMAT: u16 = 1;
-/// Thousands of servers fit; the length is checked before anything is allocated.
+/// Enough for thousands of servers. The length is checked before anything is allocated.
 const BODY_OCTETS_MAX: u32 = 1 << 20;
 
-/// Failure to read the head. The snapshot is of no use.
+/// Failure to read the header. The snapshot is unusable.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HeaderError {
-    /// The file is cut, or cannot be read.
+    /// The file is truncated or cannot be read.
     #[error("head of the snapshot cannot be read: {0}")]
     Read(#[from] io::Error),
-    /// Written by a newer release, or no snapshot at all.
+    /// The file is from a newer release, or is not a snapshot.
     #[error("format {0} of a snapshot is unknown, this release reads format {FORMAT}")]
     Format(u16),
-    /// Damaged.
+    /// The header is corrupt.
     #[error("head of the snapshot is damaged: {0}")]
     Damaged(&'static str),
 }
 
-/// Writes the head.
+/// Writes the header.
 pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()> {
     let mut body = Vec::new();
     put_log_id(&mut body, meta.last_log_id.as_ref());
@@ -47,7 +48,7 @@ pub(crate) fn write(meta: &SnapshotMeta, out: &mut impl Write) -> io::Result<()>
     out.write_all(&head)
 }
 
-/// Reads the head; what follows is the catalog's.
+/// Reads the header, leaving `input` at the start of the state.
 pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     let mut start = [0; 14];
     input.read_exact(&mut start)?;
@@ -118,7 +119,7 @@ fn put_count(out: &mut Vec<u8>, count: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// The unread rest of a body.
+/// The unread remainder of a header.
 struct Fields<'a>(&'a [u8]);
 
 impl Fields<'_> {

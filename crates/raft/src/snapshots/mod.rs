@@ -1,9 +1,9 @@
-//! Snapshots as octets: written here, sent to others, received from others.
+//! Snapshot files: written locally, sent to other servers, and received from them.
 //!
-//! Owns the files of snapshots and how long they live; `header` says what a snapshot is a picture
-//! of, and what follows it is the catalog's (`store::snapshot`).
+//! This module owns the files and their lifetime. `header` records the log position and membership
+//! of a snapshot, and the rest of the file is the store's (`store::snapshot`).
 //!
-//! **Invariant**: a file has the name of a snapshot only once it is whole and on the disk.
+//! **Invariant**: a file gets a snapshot's name only once it is complete and synced.
 
 mod header;
 mod kept;
@@ -24,8 +24,8 @@ use super::types::SnapshotMeta;
 
 pub(super) use kept::{Kept, LoadedSnapshot};
 
-/// A whole snapshot. Clones are the same octets; those on disk go with the last clone once they are
-/// replaced.
+/// A complete snapshot. Clones share the bytes. Once replaced, a file is removed only when no clone
+/// remains.
 #[derive(Clone, Debug)]
 pub(super) enum Image {
     /// In memory (`-dev`, tests).
@@ -40,19 +40,19 @@ pub(super) enum ImageError {
     /// The file cannot be opened.
     #[error("snapshot cannot be opened: {0}")]
     Open(#[from] io::Error),
-    /// Its head is damaged, or newer.
+    /// The header is corrupt, or from a newer release.
     #[error(transparent)]
     Header(#[from] header::HeaderError),
-    /// The catalog in it is damaged, or newer.
+    /// The state is corrupt, or from a newer release.
     #[error("{0}")]
     Catalog(String),
-    /// It is another one than it was said to be.
+    /// The snapshot does not match the metadata that came with it.
     #[error("it is a snapshot of another position, or of other servers")]
     Another,
 }
 
 impl Image {
-    /// Reads it from its start.
+    /// Opens a reader at the start of the snapshot.
     ///
     /// # Errors
     /// The file cannot be opened.
@@ -63,10 +63,10 @@ impl Image {
         })
     }
 
-    /// Its length in octets.
+    /// Returns the size in bytes.
     ///
     /// # Errors
-    /// The file cannot be seen.
+    /// The file's metadata cannot be read.
     pub(super) fn octets(&self) -> io::Result<u64> {
         match self {
             Self::Memory(octets) => Ok(octets.len() as u64),
@@ -74,7 +74,7 @@ impl Image {
         }
     }
 
-    /// What it is a picture of. Blocks on the disk.
+    /// Reads only the header. Blocks on the disk.
     ///
     /// # Errors
     /// [`ImageError`].
@@ -82,7 +82,7 @@ impl Image {
         Ok(header::read(&mut io::BufReader::new(self.open()?))?)
     }
 
-    /// What it is a picture of, and the picture. Blocks on the disk.
+    /// Reads the header and the state. Blocks on the disk.
     ///
     /// # Errors
     /// [`ImageError`].
@@ -95,13 +95,13 @@ impl Image {
     }
 }
 
-/// A snapshot that is being received or written. Dropped unfinished, it leaves nothing behind.
+/// A snapshot that is being received or written. If dropped unfinished, it leaves nothing behind.
 #[derive(Debug)]
 pub(super) struct PartialSnapshot {
     to: To,
     octets: u64,
     octets_max: u64,
-    /// What it holds while it is received.
+    /// The receive slot, for a snapshot from another server.
     place: Option<Arc<Place>>,
 }
 
@@ -109,22 +109,22 @@ pub(super) struct PartialSnapshot {
 enum To {
     /// In memory.
     Memory(Vec<u8>),
-    /// A file under a name that is no snapshot's yet.
+    /// A file with a temporary name.
     Disk(Partial),
 }
 
-/// The place of the one snapshot that is received at a time.
+/// The slot for the one snapshot that may be received at a time.
 #[derive(Debug, Default)]
 struct Place {
-    /// Another one has it now.
+    /// Another transfer has taken over the slot.
     lost: AtomicBool,
 }
 
-/// An unfinished file, which goes when this is dropped.
+/// An unfinished file, which is removed on drop.
 #[derive(Debug)]
 struct Partial {
     file: File,
-    /// `None` once it is whole.
+    /// `None` once the file is complete.
     path: Option<PathBuf>,
 }
 
@@ -173,7 +173,7 @@ impl io::Write for PartialSnapshot {
 }
 
 impl PartialSnapshot {
-    /// Makes one in memory, without a bound.
+    /// Creates an in-memory snapshot with no size limit.
     #[cfg(test)]
     pub(super) fn in_memory() -> Self {
         Self {
@@ -184,11 +184,11 @@ impl PartialSnapshot {
         }
     }
 
-    /// Makes it last (fsync), and gives it as a whole. It has no snapshot's name before
+    /// Syncs the snapshot and returns it as complete. It keeps its temporary name until
     /// [`Kept::keep`].
     ///
     /// # Errors
-    /// The disk is full, or fails; another one has taken its place.
+    /// The disk is full or failed, or another transfer has taken over.
     pub(super) fn finish(self) -> io::Result<Image> {
         self.hold()?;
         Ok(match self.to {
@@ -213,7 +213,7 @@ impl PartialSnapshot {
     }
 }
 
-/// Writes a picture of `state`. Blocks on the disk.
+/// Writes a snapshot of `state`. Blocks on the disk.
 ///
 /// # Errors
 /// The disk is full, or fails.
@@ -225,7 +225,7 @@ pub(super) fn write(meta: &SnapshotMeta, state: &State, out: PartialSnapshot) ->
     out.finish()
 }
 
-/// Removes a file that is of no use; one that stays is removed at the next start.
+/// Removes an unneeded file. If that fails, it is removed at the next start.
 fn remove(path: &Path) {
     if let Err(error) = std::fs::remove_file(path) {
         tracing::debug!("{} stays for now: {error}", path.display());

@@ -1,14 +1,13 @@
-//! The end of the log: hands what is committed to the catalog's one writer, in batches, and makes and
-//! takes in snapshots.
+//! The Raft state machine: passes committed entries to the store's single writer in batches, and
+//! builds and installs snapshots.
 //!
-//! Owns what is applied here; `thread` has the catalog's writer on a thread of its own, since applying
-//! is pure computation that must hold up no other task. What lasts is the log and the snapshots: the
-//! catalog itself is in memory, so a start reads the newest snapshot and applies the log behind it
-//! (`recovery`).
+//! `thread` runs the writer on its own thread, since applying is CPU-bound and must not block other
+//! tasks. Only the log and the snapshots are durable. The state itself is in memory, so on startup
+//! `recovery` loads the latest snapshot and applies the log after it.
 //!
-//! **Invariant**: a batch is published whole, then its index, then its outcomes.
-//! **Invariant**: an entry that cannot be applied stops Raft on this server with nothing of its
-//! batch published; reads go on.
+//! **Invariant**: a batch is published atomically, then its index, then its outcomes.
+//! **Invariant**: an entry that cannot be applied stops Raft on this server, with nothing of its
+//! batch published. Reads continue.
 
 mod recovery;
 mod thread;
@@ -43,21 +42,21 @@ use super::types::{LogId, Reply, SnapshotMeta, StoredMembership, Types};
 
 pub(super) use recovery::recover;
 
-/// Entries that are applied and published together, at most.
+/// Maximum entries applied and published together.
 const BATCH_LENGTH_MAX: usize = 512;
-/// First pause before work on a snapshot is retried; each further one is twice as long.
+/// Initial delay before a failed snapshot operation is retried. It doubles with each attempt.
 const RETRY_MIN: Duration = Duration::from_secs(1);
-/// Longest such pause.
+/// Maximum delay between retries.
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// The same on a full disk, where each attempt takes space that the log needs.
+/// Maximum delay on a full disk, where each attempt takes space that the log needs.
 const ROOM_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// The progress and the metrics of the state machine.
 #[derive(Clone, Debug)]
 pub(super) struct ApplyProgress {
-    /// Position up to which everything is applied and published.
+    /// The index up to which everything is applied and published.
     pub(super) applied: watch::Sender<Index>,
-    /// So much was applied that it is time to look whether a snapshot is due.
+    /// Notified when enough has been applied that a snapshot may be due.
     pub(super) grown: Arc<Notify>,
     volume: Arc<Mutex<Volume>>,
     snapshot_seconds: Histogram,
@@ -105,14 +104,14 @@ impl ApplyProgress {
         }
     }
 
-    /// Gives the octets applied so far. Ask again at each growth: openraft ignores a request for a
-    /// snapshot while it makes one.
+    /// Locks the tracker of applied bytes. Check it again at every notification, since openraft
+    /// ignores a snapshot request while it is taking one.
     pub(super) fn volume(&self) -> MutexGuard<'_, Volume> {
         lock(&self.volume)
     }
 }
 
-/// The catalog as the log sees it.
+/// The store, as openraft's state machine.
 #[derive(Debug)]
 pub(super) struct StateMachine {
     thread: ApplyThread,
@@ -123,10 +122,10 @@ pub(super) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Starts the thread around the writer, behind what a start has applied.
+    /// Starts the apply thread with `writer`, continuing from the recovered `position`.
     ///
     /// # Errors
-    /// The system refuses a thread.
+    /// The thread cannot be spawned.
     pub(super) fn start(
         writer: Writer,
         position: Position,
@@ -239,7 +238,8 @@ impl RaftStateMachine<Types> for StateMachine {
             }
             Ok((meta, state))
         };
-        // The log already counts on this snapshot, so there is no way on if it is damaged or gone.
+        // The log already depends on this snapshot, so there is no way to continue if it is corrupt
+        // or missing.
         let is_fatal = |error: &io::Error| {
             matches!(
                 error.kind(),
@@ -264,11 +264,11 @@ impl RaftStateMachine<Types> for StateMachine {
     }
 }
 
-/// Writes the picture of one instant, beside all that goes on.
+/// Writes a snapshot of the state at one instant, while entries continue to be applied.
 #[derive(Debug)]
 pub(super) struct Builder {
     meta: SnapshotMeta,
-    /// `None` if the thread is gone.
+    /// `None` if the apply thread has exited.
     state: Option<Arc<State>>,
     kept: Kept,
     told: ApplyProgress,
@@ -281,7 +281,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
         let stopped = || io::Error::other("the thread that applies has ended");
         let state = self.state.take().ok_or_else(stopped)?;
         let (meta, kept, told) = (self.meta.clone(), self.kept.clone(), self.told.clone());
-        // Counted from when the picture was taken, but for what was applied since: that is little.
+        // Slightly inexact: the few bytes applied since the state was captured count as covered.
         told.volume().begin_snapshot();
         let build = move || {
             let start = clock::monotonic();
@@ -295,12 +295,13 @@ impl RaftSnapshotBuilder<Types> for Builder {
             let meta = meta.clone();
             Ok::<_, io::Error>(SnapshotOf::<Types, Image> { meta, snapshot })
         };
-        // The log has everything that the snapshot would, so no failure is a reason to stop.
+        // The log has everything that the snapshot would, so no failure is fatal.
         retry(&self.told, |_| false, build).await
     }
 }
 
-/// Runs blocking `work` until it succeeds or its error `is_fatal`: any error stops openraft for good.
+/// Retries blocking `work` until it succeeds or its error `is_fatal`, because any error returned
+/// stops openraft permanently.
 async fn retry<T: Send + 'static>(
     progress: &ApplyProgress,
     is_fatal: fn(&io::Error) -> bool,

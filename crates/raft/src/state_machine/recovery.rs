@@ -1,7 +1,8 @@
-//! A start: the newest snapshot, and behind it the log as far as it is known to be committed, before
-//! openraft begins. That would apply the same entries a few at a time, and publish each time.
+//! Restores the state on startup, before openraft runs: loads the latest snapshot and applies the
+//! log after it, up to the known commit index. openraft would apply the same entries a few at a
+//! time and publish after each batch.
 //!
-//! The log is read, checked and decoded while what was read before is applied on another thread.
+//! The log is read, verified and decoded while earlier entries are applied on another thread.
 
 use std::io;
 
@@ -18,23 +19,23 @@ use crate::log_store::LogStore;
 use crate::snapshots::LoadedSnapshot;
 use crate::types::{Entry, LogId, StoredMembership};
 
-/// Portions of the log that may wait to be applied.
+/// Maximum decoded chunks of the log waiting to be applied.
 const PORTIONS_MAX: usize = 4;
 
-/// Commands with their places in the log.
+/// Commands with their log indexes.
 type Portion = Vec<(Index, Command)>;
 
-/// Where a state machine is in the log.
+/// A state machine's position in the log.
 #[derive(Debug, Default)]
 pub(crate) struct Position {
     pub(super) applied: Option<LogId>,
     pub(super) membership: StoredMembership,
-    /// Commands behind the newest snapshot, and their octets.
+    /// The number of commands since the latest snapshot.
     pub(super) commands: u64,
     pub(super) volume: Volume,
 }
 
-/// Makes the catalog what it was, and shows it.
+/// Restores the state and publishes it.
 ///
 /// # Errors
 /// The log cannot be read, or contradicts itself or the snapshot.
@@ -58,12 +59,12 @@ pub(crate) async fn recover(
     let applying = tokio::task::spawn_blocking(move || apply(writer, state, queue));
     let read = read(log, committed, &mut position, &portions).await;
     drop(portions);
-    // If both fail, the failure to apply is the cause.
+    // If both fail, the apply failure is the root cause.
     let writer = applying.await.map_err(io::Error::other)??;
     read.map(|()| (writer, position))
 }
 
-/// Hands on what is behind `position` up to `committed`, and moves it there.
+/// Sends the entries after `position`, up to `committed`, to be applied, and advances `position`.
 async fn read(
     log: &mut LogStore,
     committed: Option<LogId>,
@@ -90,7 +91,7 @@ async fn read(
 }
 
 impl Position {
-    /// Goes on to `entry`. Its command, if it is one.
+    /// Advances to `entry`, and returns its command if it has one.
     fn step(&mut self, entry: Entry) -> io::Result<Option<(Index, Command)>> {
         let index = Index(entry.log_id.index);
         self.applied = Some(entry.log_id);
@@ -109,16 +110,16 @@ impl Position {
     }
 }
 
-/// The command of entry `index`.
+/// Decodes the command of entry `index`.
 ///
 /// # Errors
-/// It is damaged, or of a later release.
+/// The command is corrupt, or from a newer release.
 pub(super) fn decode(index: Index, octets: &[u8]) -> io::Result<Command> {
     let command = stored::decode(octets);
     command.map_err(|error| useless(&format!("entry {index} of the log cannot be read: {error}")))
 }
 
-/// Applies all that comes, and shows what that gives.
+/// Applies every chunk in `queue`, then publishes the result.
 fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Portion>) -> io::Result<Writer> {
     let start = clock::monotonic();
     let corrupt = |corrupt: Corrupt| useless(&corrupt.to_string());
@@ -133,7 +134,7 @@ fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Portion>) -> io
     Ok(writer)
 }
 
-/// Why a server does not start, and what to do.
+/// Returns an error that says why the server cannot start, and what to do about it.
 fn useless(what: &str) -> io::Error {
     io::Error::other(format!(
         "{what}; start the release that the other servers run, or, if this is it, move the directory \

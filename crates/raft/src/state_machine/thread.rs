@@ -1,4 +1,4 @@
-//! The thread that has the catalog's one writer.
+//! The thread that owns the store's single writer.
 
 use std::io;
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use herald_types::Index;
 use super::ApplyProgress;
 use super::recovery::decode;
 
-/// One entry of the log.
+/// A committed log entry.
 #[derive(Debug)]
 pub(super) struct CommittedEntry {
     pub(super) index: Index,
-    /// A command in its stored form; none for entries that are openraft's own.
+    /// The encoded command; `None` for openraft's own entries.
     pub(super) command: Option<Bytes>,
 }
 
@@ -31,7 +31,7 @@ enum Work {
     State(oneshot::Sender<Arc<State>>),
 }
 
-/// Leads to the thread, which ends with it.
+/// A handle to the thread, which exits when this is dropped.
 #[derive(Debug)]
 pub(super) struct ApplyThread {
     work: mpsc::Sender<Work>,
@@ -42,8 +42,10 @@ fn ended<E>(_: E) -> io::Error {
 }
 
 impl ApplyThread {
+    /// Spawns the thread.
+    ///
     /// # Errors
-    /// The system refuses a thread.
+    /// The thread cannot be spawned.
     pub(super) fn start(writer: Writer, told: ApplyProgress, tasks: &Tasks) -> io::Result<Self> {
         // The state machine awaits each piece of work, so there is never more than one.
         let (work, mut queue) = mpsc::channel(1);
@@ -56,7 +58,7 @@ impl ApplyThread {
         Ok(Self { work })
     }
 
-    /// Applies and publishes a batch; the outcome of each command.
+    /// Applies and publishes a batch. Returns the outcome of each command.
     ///
     /// # Errors
     /// An entry cannot be applied; nothing of the batch is published.
@@ -64,17 +66,17 @@ impl ApplyThread {
         self.ask(|answer| Work::Apply(batch, answer)).await?
     }
 
-    /// Replaces the whole state by that of position `index`.
+    /// Replaces the whole state with the one at `index`.
     ///
     /// # Errors
-    /// The state is not a later one.
+    /// The state is not newer than the current one.
     pub(super) async fn install(&self, index: Index, state: State) -> io::Result<()> {
         let state = Box::new(state);
         self.ask(|answer| Work::Install(index, state, answer))
             .await?
     }
 
-    /// Gives the applied state; `None` if the thread has ended.
+    /// Returns the applied state, or `None` if the thread has exited.
     pub(super) async fn state(&self) -> Option<Arc<State>> {
         self.ask(Work::State).await.ok()
     }
@@ -93,7 +95,7 @@ struct Applier {
 
 impl Applier {
     fn work(&mut self, work: Work) {
-        // The caller may have gone.
+        // The caller may have been cancelled.
         match work {
             Work::Apply(batch, answer) => drop(answer.send(self.apply(batch))),
             Work::Install(index, state, answer) => drop(answer.send(self.install(index, *state))),
@@ -130,7 +132,7 @@ impl Applier {
     }
 
     fn install(&mut self, index: Index, state: State) -> io::Result<()> {
-        // Equal where there was no command in between: then it is the same state.
+        // The indexes are equal if there was no command in between, and then so are the states.
         if state.applied() > self.writer.applied() {
             let installed = self.writer.install(state);
             installed.map_err(|corrupt| stop(corrupt.to_string()))?;
@@ -140,7 +142,7 @@ impl Applier {
     }
 }
 
-/// Says once what has happened and what to do.
+/// Logs a fatal apply error with its remedy, and returns it.
 pub(super) fn stop(what: String) -> io::Error {
     tracing::error!(
         "{what}; this server takes no more writes and goes on answering from memory. Run the \

@@ -1,24 +1,24 @@
-//! How much was applied, and where in the log: snapshots and the length of the log go by octets as
-//! well as by entries, since one entry may have some megabytes.
+//! Tracks the bytes applied, and at which log indexes. Snapshots and log retention go by bytes as
+//! well as by entries, since one entry can be several megabytes.
 
 use std::collections::VecDeque;
 
 use herald_types::Index;
 
-/// Octets of commands since the last snapshot that ask for another one, and that the log keeps
-/// behind a snapshot, at most.
+/// Bytes of commands that trigger the next snapshot, which is also the most that the log retains
+/// after one.
 const OCTETS: u64 = 64 << 20;
 
-/// What was applied since this server started.
+/// The bytes applied since this server started.
 #[derive(Debug)]
 pub(crate) struct Volume {
-    /// Octets that are to be kept, at most, and between two steps.
+    /// The snapshot and retention threshold in bytes. `step` is the distance between two marks.
     kept: u64,
     step: u64,
     total: u64,
-    /// What there was when the last snapshot was made.
+    /// The total when the last snapshot was taken.
     at_snapshot: u64,
-    /// One for each step: an entry, and the octets up to it. The oldest one first.
+    /// One mark per step, oldest first: a log index and the total bytes up to it.
     marks: VecDeque<(Index, u64)>,
 }
 
@@ -39,7 +39,7 @@ impl Volume {
         }
     }
 
-    /// So many octets were applied, up to `index`. Whether it is time to look again at what is due.
+    /// Records bytes applied up to `index`. Returns whether it is time to check for compaction.
     pub(super) fn add(&mut self, index: Index, octets: u64) -> bool {
         self.total += octets;
         let marked = self.marks.back().map_or(0, |(_, total)| *total);
@@ -47,7 +47,7 @@ impl Volume {
             return false;
         }
         self.marks.push_back((index, self.total));
-        // The first one stays behind which enough is left.
+        // Keep the newest mark that has at least the threshold after it.
         while let Some((_, second)) = self.marks.get(1)
             && self.total - second >= self.kept
         {
@@ -56,17 +56,18 @@ impl Volume {
         true
     }
 
-    /// A snapshot is made of all that was applied so far.
+    /// Records that a snapshot covers everything applied so far.
     pub(super) fn begin_snapshot(&mut self) {
         self.at_snapshot = self.total;
     }
 
-    /// Whether so much was applied that another snapshot is due.
+    /// Returns whether enough has been applied for another snapshot.
     pub(crate) fn wants_snapshot(&self) -> bool {
         self.total - self.at_snapshot >= self.kept
     }
 
-    /// Up to where the log need not be kept for servers that were away for a short time.
+    /// Returns the index up to which the log can be purged while retaining enough for briefly
+    /// absent servers.
     pub(crate) fn beyond(&self) -> Option<Index> {
         let (index, total) = self.marks.front()?;
         (self.total - total >= self.kept).then_some(*index)
@@ -104,7 +105,7 @@ mod tests {
             assert_eq!(volume.beyond(), Some(Index(index - 8)));
             assert!(volume.marks.len() <= 9);
         }
-        // One that has more than all that is to be kept.
+        // One entry larger than the whole threshold.
         volume.add(Index(1_001), 5_000);
         assert_eq!(volume.beyond(), Some(Index(1_000)));
     }

@@ -1,4 +1,4 @@
-//! How long the log is.
+//! Tests of log compaction.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -7,7 +7,7 @@ use herald_types::{Address, Check, CheckType, Meta, Node, Status as Health};
 
 use super::*;
 
-/// A check whose result is so long.
+/// Returns a command that registers a check with an output of the given size.
 fn long_result(octets: usize) -> Command {
     let node = Node {
         id: None,
@@ -45,7 +45,7 @@ async fn a_few_long_entries_do_not_make_the_log_long() {
     let leader = cluster.leader().await;
     let context = RequestContext::default();
     let library = &leader.raft.node.core.library;
-    // Far fewer entries than are kept.
+    // Far fewer entries than the entry limit retains.
     let mut written = 0;
     while library.metrics().borrow_watched().purged.is_none() {
         assert!(written < 100, "nothing is purged");

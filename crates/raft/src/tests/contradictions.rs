@@ -1,4 +1,5 @@
-//! What no server of a cluster would send, told to a server itself: it refuses that, and goes on.
+//! Requests that no correct server would send, passed directly to a node. It rejects them and keeps
+//! running.
 
 use std::io::Write as _;
 

@@ -1,4 +1,4 @@
-//! Servers that cannot hear each other.
+//! Tests of network partitions.
 
 use super::*;
 
@@ -34,7 +34,7 @@ async fn a_leader_on_its_own_answers_no_fresh_read_and_takes_no_write() {
     assert_eq!(leased, Err(FreshError::NoLeader));
     assert_eq!(confirmed, Err(FreshError::NoLeader));
     assert_eq!(written, Err(ProposeError::NoLeader));
-    // What it has it still tells whoever asks for no more.
+    // It still serves stale reads.
     let stale = alone.raft.fresh(Consistency::Stale).await.unwrap();
     assert!((before..index).contains(&stale));
     assert_eq!(alone.status().leader, None);
@@ -58,7 +58,7 @@ async fn a_write_is_held_until_another_server_leads() {
     let before = other.write().await;
     cluster.network.isolate(old);
     let written = other.propose().await;
-    // It may have been on its way to the old leader, never to be answered.
+    // The write may have been in flight to the old leader, which never responds.
     match written {
         Ok(Outcome::Applied { index, .. }) => assert!(index > before),
         Err(ProposeError::Deadline { .. }) => {}

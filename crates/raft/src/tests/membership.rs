@@ -1,4 +1,4 @@
-//! Who the servers are, and who leads.
+//! Tests of membership changes and leadership transfer.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use openraft::ChangeMembers;
 
 use super::*;
 
-/// How far a server has got that answers the leader.
+/// Returns the match index of a server that is responding to the leader.
 fn matched(leader: &TestServer, id: ServerId) -> Option<Index> {
     let contacts = leader.raft.contacts();
     contacts.get(&id).filter(|it| it.answers)?.matched
@@ -131,7 +131,7 @@ async fn a_cluster_has_so_many_servers_and_no_more() {
         .change(Change::AddLearner(ServerId(65), peer.clone()));
     let text = refused.await.unwrap_err().to_string();
     assert_eq!(text, "a cluster has at most 64 servers");
-    // One that is in it already may move.
+    // An existing member can still be added again.
     let known = Change::AddLearner(ServerId(64), peer);
     assert_eq!(leader.raft.change(known).await, Ok(()));
     cluster.stop().await;
@@ -154,7 +154,7 @@ async fn who_was_never_reached_has_got_nowhere() {
         matched(leader, id) >= Some(index)
     })
     .await;
-    // It applies what it has stored once it hears that this is committed.
+    // It applies the entry once it learns that it is committed.
     eventually("it has applied it", async || {
         second.reader.applied() >= index
     })
@@ -162,8 +162,8 @@ async fn who_was_never_reached_has_got_nowhere() {
     cluster.stop().await;
 }
 
-/// A change has two steps: between them both the old and the new voters must agree. Whoever began
-/// this one stops leading, or is dropped, after the first.
+/// A change has two steps, and between them both the old and the new voters must agree. Here the
+/// caller is cancelled after the first step, as if the leader had been deposed.
 #[tokio::test]
 async fn a_change_that_nobody_finishes_is_settled() {
     let mut cluster = Cluster::start(1).await;
@@ -199,7 +199,7 @@ async fn a_change_that_nobody_finishes_is_settled() {
         vote(leader) && vote(&second)
     })
     .await;
-    // With nothing left to be settled it changes nothing.
+    // With no change in progress, it has no effect.
     assert_eq!(leader.raft.change(Change::Settle).await, Ok(()));
     assert!(vote(leader) && leader.write().await > index);
     second.stop().await;

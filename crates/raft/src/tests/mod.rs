@@ -1,4 +1,4 @@
-//! Clusters of several servers on a simulated network, from a seed that is printed.
+//! Tests of multi-server clusters on a simulated network, driven by a seed that is printed.
 
 mod compaction;
 mod contradictions;
@@ -16,10 +16,10 @@ use herald_store::{Reader, open_server};
 use super::simulated::Simulated;
 use super::*;
 
-/// Longest wait for anything that is to come.
+/// Timeout for anything that should eventually happen.
 const LONG: Duration = Duration::from_secs(20);
 
-/// A directory that goes with the test.
+/// A temporary directory, removed on drop.
 pub(super) struct Directory(pub(super) PathBuf);
 
 impl Directory {
@@ -42,10 +42,10 @@ impl Drop for Directory {
     }
 }
 
-/// Waits until `holds`.
+/// Waits until a condition is true.
 ///
 /// # Panics
-/// It does not in time.
+/// The wait times out.
 async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
     let holds = async {
         while !holds().await {
@@ -104,7 +104,7 @@ impl TestServer {
         self.raft.propose(&context, command("gone")).await
     }
 
-    /// Proposes, and expects it to be done.
+    /// Proposes a command and asserts that it is applied.
     async fn write(&self) -> Index {
         match self.propose().await {
             Ok(Outcome::Applied { index, .. }) => index,
@@ -147,7 +147,7 @@ fn config(number: u128, directory: Option<PathBuf>) -> Config {
 }
 
 impl Cluster {
-    /// So many servers in memory, one of which leads.
+    /// Starts `count` in-memory servers and waits for a leader.
     async fn start(count: u128) -> Self {
         Self::of((1..=count).map(|number| config(number, None)).collect()).await
     }
@@ -173,7 +173,7 @@ impl Cluster {
         Self { network, servers }
     }
 
-    /// Waits for a leader among all.
+    /// Waits until any server is the leader, and returns it.
     async fn leader(&mut self) -> &TestServer {
         let leads = |server: &&TestServer| server.status().leads();
         let servers = &self.servers;
@@ -183,7 +183,7 @@ impl Cluster {
         leader.expect("it has just begun to lead")
     }
 
-    /// Waits until all have applied what the one that is furthest has.
+    /// Waits until all servers have applied the same index.
     async fn converge(&self) {
         let applied = || self.servers.iter().map(|server| server.reader.applied());
         eventually("all have applied the same", async || {
@@ -214,7 +214,7 @@ async fn one_leads_and_any_server_takes_writes_and_reads() {
         let index = server.write().await;
         assert!(index > last);
         last = index;
-        // Whoever has the answer finds it on the server that was asked.
+        // An acknowledged write is readable on the server that accepted it.
         assert!(server.reader.applied() >= index);
         for consistency in [Consistency::Default, Consistency::Consistent] {
             for other in &cluster.servers {
@@ -247,7 +247,7 @@ async fn writes_at_all_servers_go_on_over_a_bad_network() {
     for outcome in outcomes {
         match outcome {
             Ok(Outcome::Applied { index, .. }) => indexes.push(index),
-            // Its fate is unknown: the answer was lost.
+            // The response was lost, so the outcome is unknown.
             Err(ProposeError::Deadline { .. }) => {}
             other => panic!("{other:?}"),
         }

@@ -1,4 +1,4 @@
-//! The way back after a majority is lost.
+//! Tests of recovery from a lost quorum.
 
 use super::*;
 use crate::peer::Answers as _;
@@ -36,7 +36,7 @@ async fn one_server_of_three_goes_on_with_everything_and_the_others_enter_as_new
     first.raft.change(learns).await.unwrap();
     let has_all = async || second.reader.applied() > index;
     eventually("the second has everything", has_all).await;
-    // What still has the old log is of another cluster.
+    // A server with its old log belongs to a different cluster.
     let third = TestServer::start(third, &network).await.unwrap();
     assert_ne!(third.raft.node.cluster(), first.raft.node.cluster());
     for server in [first, second, third] {

@@ -1,4 +1,4 @@
-//! Servers that end and come back.
+//! Tests of server restarts.
 
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use openraft::storage::RaftLogReader as _;
@@ -8,7 +8,7 @@ use crate::log_store::LogStore;
 use crate::peer::Answers as _;
 use crate::types::{Proposal, Types};
 
-/// Makes a snapshot of all that is applied, and empties the log behind it.
+/// Takes a snapshot of everything applied, and purges the log up to it.
 async fn compact(server: &TestServer) {
     let library = &server.raft.node.core.library;
     let position = server.reader.applied().0;
@@ -37,13 +37,13 @@ async fn all_end_and_come_back_with_what_they_had() {
     }
     compact(cluster.leader().await).await;
     let last = cluster.leader().await.write().await;
-    // The next command tells the others that the one before it is committed.
+    // The next command tells the followers that the previous one is committed.
     cluster.leader().await.write().await;
     cluster.converge().await;
     let configs = cluster.stop().await;
     let mut cluster = Cluster::unfounded(configs).await;
     for server in &cluster.servers {
-        // Before anybody leads.
+        // The state is restored before any leader is elected.
         assert!(server.reader.applied() >= last);
     }
     assert!(cluster.leader().await.write().await > last);
@@ -100,7 +100,7 @@ async fn a_log_without_its_snapshot_is_refused_with_the_repair() {
     assert!(text.contains("move"), "{text}");
 }
 
-/// What it had sent last it may not have stored, while others have.
+/// The leader may not have stored its last entries, although its followers have.
 #[tokio::test]
 async fn a_leader_that_comes_back_leads_only_once_it_is_elected_again() {
     for count in [1, 3] {
@@ -108,7 +108,7 @@ async fn a_leader_that_comes_back_leads_only_once_it_is_elected_again() {
         let mut cluster = Cluster::of(directory.configs(count)).await;
         cluster.leader().await.write().await;
         cluster.converge().await;
-        // So that nobody else begins to lead while one after the other ends.
+        // Prevent elections while the servers stop one by one.
         for number in 1..=count {
             cluster.network.isolate(ServerId(number));
         }
@@ -121,8 +121,8 @@ async fn a_leader_that_comes_back_leads_only_once_it_is_elected_again() {
     }
 }
 
-/// Entries that only the leader and another server have are committed. The other one loses its log:
-/// its vote must not make the third one lead, which lacks them too.
+/// Entries stored only on the leader and one follower are committed. That follower then loses its
+/// log. Its vote must not elect the third server, which is missing them too.
 #[tokio::test]
 async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
     let directory = Directory::new();
@@ -147,7 +147,7 @@ async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
         .unwrap();
     let knowing = configs.remove(place);
     let mut cluster = Cluster::unfounded(configs).await;
-    // The time of several elections.
+    // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(
         cluster
@@ -155,14 +155,14 @@ async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
             .iter()
             .all(|server| !server.status().leads())
     );
-    // With the one that knows they are a majority again.
+    // With the up-to-date server, there is a majority again.
     let started = TestServer::start(knowing, &cluster.network).await.unwrap();
     cluster.servers.push(started);
     let next = cluster.leader().await;
     assert_eq!(next.id(), leader);
     assert!(next.write().await > last);
     cluster.converge().await;
-    // By now it votes.
+    // Having caught up, the server votes again.
     let others: Vec<_> = cluster.servers.iter().collect();
     let voter = others
         .iter()
@@ -178,8 +178,8 @@ async fn who_has_lost_its_log_makes_nobody_lead_who_lacks_what_it_had() {
     cluster.stop().await;
 }
 
-/// What a leader would send to a server that it takes for empty: the log in this directory, without
-/// its end, and that all of it is committed.
+/// Returns the append request that a leader would send to an empty server: this log without its
+/// last entry, with all of the log marked as committed.
 async fn most_of(config: &Config) -> AppendEntriesRequest<Types> {
     let tasks = Tasks::new();
     let mut log = LogStore::open(config.directory.as_deref(), &tasks).unwrap();
@@ -197,8 +197,8 @@ async fn most_of(config: &Config) -> AppendEntriesRequest<Types> {
     }
 }
 
-/// As above, but the one that lost its log has got a part of it back and starts again: that it is
-/// not empty any more does not mean that nothing is missing.
+/// As above, but the server that lost its log gets part of it back and then restarts. A log that is
+/// no longer empty may still be incomplete.
 #[tokio::test]
 async fn who_has_got_back_a_part_of_its_log_votes_for_nobody_after_a_restart_either() {
     let directory = Directory::new();
@@ -230,7 +230,7 @@ async fn who_has_got_back_a_part_of_its_log_votes_for_nobody_after_a_restart_eit
     let forgetful = alone.stop().await;
     let mut cluster = Cluster::unfounded(vec![behind, forgetful]).await;
     assert!(cluster.servers[1].status().lacking);
-    // The time of several elections.
+    // Wait for several election timeouts.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let mut servers = cluster.servers.iter();
     assert!(servers.all(|server| !server.status().leads()));
@@ -246,7 +246,7 @@ async fn who_has_got_back_a_part_of_its_log_votes_for_nobody_after_a_restart_eit
     cluster.stop().await;
 }
 
-/// The leader counts on what a server had once, until it hears otherwise.
+/// The leader assumes that a server still has what it once acknowledged, until it learns otherwise.
 #[tokio::test]
 async fn a_leader_fills_a_log_that_was_taken_away() {
     let directory = Directory::new();

@@ -1,6 +1,6 @@
-//! Calls as octets: a header and a body, both values that say themselves where they end.
+//! RPC framing: a header followed by a body, both self-delimiting msgpack values.
 //!
-//! Source: recorded calls between agents and servers; the headers are maps with sorted keys.
+//! Based on recorded traffic between Consul agents and servers. Headers are maps with sorted keys.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,13 +14,14 @@ use tokio::io::{AsyncRead, ReadBuf};
 use herald_base::conn_limit::shares::{Reservation, Share, Shares};
 use herald_base::msgpack::{ReadError, Reader, Scanner, Writer, read_map};
 
-/// Octets that are read at a time.
+/// Bytes read at a time.
 const CHUNK: usize = 4_096;
 
-/// Longest wait for memory. It ends the deadlock of streams that each hold a part and wait for more.
+/// Maximum wait for memory. Breaks the deadlock in which several streams each hold some and wait
+/// for more.
 const MEMORY_WAIT: Duration = Duration::from_secs(10);
 
-/// Longest header: a method's name and a number.
+/// Maximum size of a header, which holds a method name and a sequence number.
 pub(super) const HEADER_OCTETS_MAX: usize = 1_024;
 
 /// Header of a request.
@@ -30,7 +31,7 @@ pub(super) struct RequestHeader {
     pub(super) sequence: u64,
 }
 
-/// Header of a response; no error is success.
+/// Header of a response. An empty `error` means success.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ResponseHeader {
     pub(super) error: String,
@@ -44,47 +45,47 @@ pub(super) enum FrameError {
     /// The connection or stream failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// What came is no value, or a longer one than is allowed.
+    /// The input is not valid msgpack, or exceeds the size limit.
     #[error("codec.decoder: {0}")]
     Value(#[from] ReadError),
-    /// Too much is being read at the moment. A retry is safe.
+    /// The memory budget for requests is exhausted. Safe to retry.
     #[error("rpc: no memory for another large request within {MEMORY_WAIT:?}, try again")]
     Memory,
 }
 
-/// Reads values that follow each other on a stream, and keeps what comes after them.
+/// Reads consecutive msgpack values from a stream, buffering any bytes that follow them.
 ///
-/// **Invariant**: the buffer holds no more than the value that is being read and one further read;
-/// it is given back while nothing is being read, so that idle streams cost nothing. What it holds
-/// beyond one read is taken from a budget that all streams share.
+/// **Invariant**: the buffer holds at most the current value plus one read, and is freed between
+/// requests so that idle streams cost nothing. Anything beyond the first read is charged to a
+/// budget that all streams share.
 #[derive(Debug)]
 pub(super) struct ValueReader<S> {
     stream: S,
     buffer: Vec<u8>,
-    /// Where the value that is being read ends, as far as is known.
+    /// Progress in finding the end of the current value.
     scanner: Option<Scanner>,
     budget: Budget,
     held: Option<Reservation>,
 }
 
-/// Memory for values that are being read, shared by many streams; in units of [`CHUNK`].
+/// A memory budget for partly read values, shared by many streams, in units of [`CHUNK`].
 #[derive(Clone, Debug)]
 pub(super) struct Budget(pub(super) Share);
 
 impl Budget {
-    /// At most `octets` at a time.
+    /// Creates a budget of the given number of bytes.
     pub(super) fn new(octets: usize) -> Self {
         Self(Share::new(octets / CHUNK))
     }
 
-    /// For many addresses: at most `octets` at a time, and `of_source` of one address.
+    /// Creates a budget with both a total and a per-address limit, in bytes.
     pub(super) fn shares(octets: usize, of_source: usize) -> Shares {
         Shares::new(octets / CHUNK, of_source / CHUNK)
     }
 }
 
 impl<S: AsyncRead + Unpin> ValueReader<S> {
-    /// Reads from `stream`.
+    /// Creates a reader for `stream`.
     pub(super) fn new(stream: S, budget: Budget) -> Self {
         Self {
             stream,
@@ -95,11 +96,11 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         }
     }
 
-    /// The next value, at most `octets_max` long; `None` at the end of the stream between two
-    /// values. Cancel-safe: called again with the same limit it goes on.
+    /// Reads the next value, up to the given size limit. Returns `None` if the stream ends between
+    /// values. Cancel-safe: calling it again with the same limit resumes the read.
     ///
     /// # Errors
-    /// [`FrameError`]; the stream is useless then.
+    /// [`FrameError`]. The stream is unusable afterwards.
     pub(super) async fn value(&mut self, octets_max: usize) -> Result<Option<Vec<u8>>, FrameError> {
         loop {
             let scanner = self
@@ -119,7 +120,8 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         }
     }
 
-    /// Waits until the first octet of a next value is here; whether there is one. Cancel-safe.
+    /// Waits for the first byte of the next value. Returns `false` at the end of the stream.
+    /// Cancel-safe.
     ///
     /// # Errors
     /// The stream failed.
@@ -127,13 +129,14 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         if !self.buffer.is_empty() {
             return Ok(true);
         }
+        // Free the buffer and its reservation while the stream is idle.
         self.buffer = Vec::new();
         self.held = None;
         Ok(self.read().await? > 0)
     }
 
-    /// Waits for the end of the stream while nothing is asked of it; reads ahead for that, but not
-    /// more than one further read. Waits for ever once so much is here. Cancel-safe.
+    /// Waits for the end of the stream by reading ahead. Once a chunk is buffered, it stops reading
+    /// and never resolves. Cancel-safe.
     ///
     /// # Errors
     /// The stream failed.
@@ -146,12 +149,12 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         std::future::pending().await
     }
 
-    /// The stream, for writing.
+    /// Returns the underlying stream, for writing.
     pub(super) fn stream(&mut self) -> &mut S {
         &mut self.stream
     }
 
-    /// Reads once, after there is room for it; whether anything came.
+    /// Reserves memory and reads once. Returns whether any bytes arrived.
     async fn fill(&mut self) -> Result<bool, FrameError> {
         let held = self.held.as_ref().map_or(0, Reservation::units);
         // The first read is free, so that small requests do not wait for large ones.
@@ -166,12 +169,12 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
         Ok(self.read().await? > 0)
     }
 
-    /// Reads once; how many octets came.
+    /// Reads once and returns the number of bytes read.
     async fn read(&mut self) -> io::Result<usize> {
         poll_fn(|cx| self.poll_read(cx)).await
     }
 
-    /// Reads into the stack first, so that a waiting stream holds no buffer.
+    /// Reads into a stack buffer first, so that a waiting stream holds no heap memory.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let mut space = [const { MaybeUninit::uninit() }; CHUNK];
         let mut octets = ReadBuf::uninit(&mut space);
@@ -182,10 +185,10 @@ impl<S: AsyncRead + Unpin> ValueReader<S> {
 }
 
 impl RequestHeader {
-    /// Reads one from its octets.
+    /// Decodes a request header.
     ///
     /// # Errors
-    /// The value is no header.
+    /// The value is not a header.
     pub(super) fn read(octets: &[u8]) -> Result<Self, ReadError> {
         let mut reader = Reader::new(octets);
         read_map!(reader {
@@ -195,7 +198,7 @@ impl RequestHeader {
         Ok(Self { method, sequence })
     }
 
-    /// Appends its octets.
+    /// Appends the encoded header to `out`.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let mut writer = Writer::old(out);
         writer.map(2);
@@ -205,10 +208,10 @@ impl RequestHeader {
 }
 
 impl ResponseHeader {
-    /// Reads one from its octets.
+    /// Decodes a response header.
     ///
     /// # Errors
-    /// The value is no header.
+    /// The value is not a header.
     pub(super) fn read(octets: &[u8]) -> Result<Self, ReadError> {
         let mut reader = Reader::new(octets);
         read_map!(reader {
@@ -223,7 +226,7 @@ impl ResponseHeader {
         })
     }
 
-    /// Appends its octets.
+    /// Appends the encoded header to `out`.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         let mut writer = Writer::old(out);
         writer.map(3);

@@ -5,7 +5,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::*;
 
-/// Any value, as far as the old dialect tells values apart.
+/// Any msgpack value, with the types that the old dialect distinguishes.
 enum Tree {
     Nil,
     Boolean(bool),
@@ -76,7 +76,7 @@ struct Recorded {
     response: Vec<u8>,
 }
 
-/// All recorded calls, without connections of another kind.
+/// Returns all recorded calls, except those on other kinds of connection.
 fn recorded() -> Vec<Recorded> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/rpc");
     let mut calls = Vec::new();
@@ -107,7 +107,7 @@ fn octets(hex: &Json) -> Vec<u8> {
     hex.chunks(2).map(digits).collect()
 }
 
-/// The octets of two values, read and written again.
+/// Decodes two values and encodes them again.
 fn again(octets: &[u8]) -> Vec<u8> {
     let mut reader = Reader::new(octets);
     let mut out = Vec::new();
@@ -137,7 +137,7 @@ async fn headers_of_recorded_calls_are_written_as_they_were() {
         let header = RequestHeader::read(&octets).unwrap();
         let mut written = Vec::new();
         header.write(&mut written);
-        // The program that was used beside agents writes its keys in another order.
+        // The test client that was recorded alongside the agents orders its keys differently.
         if octets.starts_with(b"\x82\xa3Seq") {
             of_agents += 1;
             assert_eq!(written, octets);
@@ -151,7 +151,7 @@ async fn headers_of_recorded_calls_are_written_as_they_were() {
     assert_eq!(of_agents, OF_AGENTS);
 }
 
-/// Recorded requests with the header that agents write.
+/// The number of recorded requests whose header was written by an agent.
 const OF_AGENTS: usize = 87;
 
 #[test]
@@ -160,8 +160,8 @@ fn recorded_values_are_written_as_they_were() {
     let equal = |octets: &[u8]| again(octets) == octets;
     let responses = calls.iter().filter(|it| equal(&it.response)).count();
     assert_eq!(responses, calls.len());
-    // Requests of agents are too. The program that was used beside them, which orders the header's
-    // keys otherwise, also tried the new dialect.
+    // Agents' requests round-trip too. The test client, recognisable by its header key order, also
+    // tried the new dialect.
     let mut equal_requests = 0;
     for call in &calls {
         if equal(&call.request) {
@@ -251,7 +251,7 @@ async fn a_stream_without_a_request_has_no_memory() {
     assert!(incoming.begin().await.unwrap());
     assert_eq!(incoming.value(1 << 20).await.unwrap().unwrap(), long);
     assert!(budget.0.try_hold(250).is_none());
-    // Waiting for the next one gives all of it back.
+    // Waiting for the next value releases all of it.
     assert!(now(incoming.begin()).await.is_none());
     assert_eq!(incoming.buffer.capacity(), 0);
     assert!(budget.0.try_hold(256).is_some());
@@ -264,7 +264,7 @@ async fn a_large_value_waits_for_memory_and_a_small_one_does_not() {
     let budget = Budget::new(16_384);
     let long = [&b"\xdb\x00\x00\x80\x00"[..], &vec![b'x'; 32_768]].concat();
     let mut first = ValueReader::new(&long[..20_000], budget.clone());
-    // Nothing more comes for the first one, which keeps what it has.
+    // The first reader gets no more data, and keeps its reservation.
     assert!(matches!(first.value(1 << 20).await, Err(FrameError::Io(_))));
     let mut second = ValueReader::new(&long[..], budget.clone());
     let started = herald_base::clock::now();
@@ -292,7 +292,7 @@ async fn an_end_is_seen_behind_what_was_read_ahead_and_no_more_is_read() {
     assert!(incoming.buffer.len() < 2 * CHUNK);
 }
 
-/// What a future has now.
+/// Polls `future` once and returns its output if it is ready.
 async fn now<T>(future: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -313,7 +313,7 @@ fn headers_may_lack_keys_and_have_others() {
 }
 
 impl Budget {
-    /// Whether so many octets are free.
+    /// Returns whether this many bytes are available.
     pub(crate) fn has(&self, octets: usize) -> bool {
         self.0.try_hold(octets / CHUNK).is_some()
     }

@@ -1,6 +1,6 @@
-//! Listens on 8300 and takes connections in, within bounds.
+//! Listens on port 8300 and accepts connections, subject to limits.
 //!
-//! **Invariant**: a refused connection is closed at once and counted; nothing is read of it.
+//! **Invariant**: a rejected connection is closed immediately and counted. Nothing is read from it.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -27,84 +27,84 @@ use super::dial::tune;
 use super::serve::Calls;
 use super::{ConnectionHandler, Service, serve, yamux};
 
-/// Connections that may wait to be accepted.
+/// Length of the kernel's accept queue.
 const BACKLOG: i32 = 1_024;
-/// Pause after a connection could not be accepted, mostly for want of file descriptors.
+/// Delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Bound of the wait for the first octet, whatever is configured.
+/// Upper bound on the configured handshake timeout.
 const HANDSHAKE_TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
-/// Octets of requests that are being read, over all connections.
+/// Maximum bytes of partly read requests, across all connections.
 const REQUESTS_OCTETS_MAX: usize = 64 << 20;
-/// Of which one address may have so many.
+/// Maximum bytes of partly read requests per peer address.
 const REQUESTS_OF_SOURCE_OCTETS_MAX: usize = 16 << 20;
-/// Streams over all muxes.
+/// Maximum open streams, across all muxes.
 const STREAMS_MAX: usize = 65_536;
-/// Of which one address may have so many.
+/// Maximum open streams per peer address.
 const STREAMS_OF_SOURCE_MAX: usize = 16_384;
-/// Unread octets of all streams of a mux.
+/// Maximum unread bytes across the streams of one mux.
 const UNREAD_OCTETS_MAX: usize = 2 << 20;
-/// Silence after which an agent is pinged. Agents ping after 30 s, so only one side does.
+/// Idle time after which an agent is pinged. Agents ping after 30 s, so normally only they do.
 const PING_INTERVAL: Duration = Duration::from_secs(35);
 
-/// Ends of connections by which a subscriber may lag.
+/// How many disconnect events a subscriber may lag behind.
 const ENDED_MAX: usize = 1_024;
 
 keys! {
-    /// Where it listens, and its bounds.
+    /// The listener's address and limits.
     #[derive(Clone, Debug)]
     pub struct Config {
-        /// Address to listen on (`bind_addr` and `ports.server`); port 0 takes a free one.
+        /// Address to listen on (`bind_addr` and `ports.server`). Port 0 picks a free port.
         bind: SocketAddr = bind,
-        /// Connections in all.
+        /// Maximum number of connections in total.
         connections_max: usize = CONNECTIONS_MAX,
-        /// Most connections that one address may have to the server port; 0 leaves only the limit
-        /// on all connections. Many agents may share an address, as the containers of a host do.
+        /// Maximum number of connections to the server port from one address. With 0, only the
+        /// limit on all connections applies. Many agents may share an address, as the containers on
+        /// a host do.
         connections_of_client_max: usize = 1_000
             => connections("limits.rpc_max_conns_per_client", CONNECTIONS_MAX)
                 .reloads().shown("RPCMaxConnsPerClient"),
-        /// Longest time that a server waits for the first octet of a connection, and for its TLS
-        /// handshake.
+        /// How long a server waits for the first byte of a connection, including its TLS handshake.
         handshake_timeout: Duration = Duration::from_secs(5)
             => span("limits.rpc_handshake_timeout", Duration::from_millis(1)..=Duration::MAX)
                 .shown_as("RPCHandshakeTimeout", time),
-        /// Streams of one mux. Each long poll of an agent takes one.
+        /// Maximum streams per mux. Each blocking query from an agent uses one.
         streams_max: usize = 4_096,
-        /// Longest request, in octets.
+        /// Maximum size of a request, in bytes.
         request_octets_max: usize = 4 * 1_024 * 1_024,
         /// TLS; `None` if no certificate is configured.
         tls: Option<Tls>,
-        /// Whether connections without TLS are refused (`verify_incoming`, `verify_incoming_rpc`).
+        /// Whether plaintext connections are rejected (`verify_incoming`, `verify_incoming_rpc`).
         tls_only: bool,
     }
     pub fn new(bind: SocketAddr);
 }
 
-/// Connections in all: one for each agent of a large datacenter.
+/// Maximum connections in total: enough for one per agent in a large datacenter.
 const CONNECTIONS_MAX: usize = 16_384;
 
-/// Why it does not listen. Nothing is left running.
+/// Why the listener failed to start. Nothing is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Another program may have the port.
+    /// The port could not be bound. Another program may be using it.
     #[error("cannot listen for servers and agents on {address}: {source}")]
     Listen {
-        /// Address asked for.
+        /// The requested address.
         address: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// The handlers that a first octet selects.
+/// The handlers that the protocol byte selects between.
 #[derive(Clone)]
 pub struct Handlers {
-    /// Calls, muxes and snapshots.
+    /// Handles RPCs, muxes and snapshots.
     pub service: Arc<dyn Service>,
-    /// Raft between herald servers; without it such connections are closed.
+    /// Handles Raft between herald servers. If `None`, such connections are closed.
     pub raft: Option<Arc<dyn ConnectionHandler>>,
 }
 
-/// A bound socket that accepts no connections yet.
+/// A bound socket that is not yet accepting connections.
 #[derive(Debug)]
 pub struct Listener {
     config: Config,
@@ -115,7 +115,7 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Takes the port. Must be called inside a runtime.
+    /// Binds the port. Must be called inside a Tokio runtime.
     ///
     /// # Errors
     /// [`StartError`].
@@ -132,24 +132,24 @@ impl Listener {
         })
     }
 
-    /// Addresses whose muxes, or connections of servers, have ended from now on: an agent there may
-    /// be gone.
+    /// Subscribes to the addresses of peers whose mux or server connection closes. The agent at
+    /// such an address may be down.
     pub fn ended(&self) -> broadcast::Receiver<IpAddr> {
         self.ended.subscribe()
     }
 
-    /// The address that it has.
+    /// Returns the bound address.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Connections of one address, at most: what is stored here counts from then on, for connections
-    /// that come.
+    /// Returns a handle to the per-address connection limit. A stored value applies to new
+    /// connections.
     pub fn connections_of_client_max(&self) -> Arc<AtomicUsize> {
         Arc::clone(&self.of_client_max)
     }
 
-    /// Begins to take connections in.
+    /// Starts accepting connections.
     pub fn serve(self, handlers: Handlers, metrics: &Metrics, tasks: &Tasks) {
         self.start(handlers, Counts::new(metrics), tasks);
     }
@@ -161,7 +161,7 @@ impl Listener {
     }
 }
 
-/// Makes the server for accepted connections.
+/// Builds the server for accepted connections.
 fn server(
     config: Config,
     handlers: Handlers,
@@ -196,7 +196,7 @@ fn server(
     })
 }
 
-/// A listening socket whose connections notice that their peer is gone.
+/// Creates a listening socket whose connections have TCP keepalive enabled.
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
@@ -221,7 +221,7 @@ async fn accept(socket: TcpListener, server: Arc<Server>, clients: Arc<Clients>)
             }
             Err(error) => {
                 server.counts.accept_failures.inc();
-                // Once until it works again: it is tried many times a second.
+                // Log once per outage, since accept is retried many times a second.
                 if !std::mem::replace(&mut told, true) {
                     tracing::warn!("rpc cannot accept connections: {error}");
                 }
@@ -231,10 +231,10 @@ async fn accept(socket: TcpListener, server: Arc<Server>, clients: Arc<Clients>)
     }
 }
 
-/// Serves a connection in a task of its own.
+/// Serves a connection in its own task.
 ///
 /// # Errors
-/// There are too many; it is closed.
+/// A connection limit was reached. The connection is closed.
 fn admit(
     connection: TcpStream,
     peer: SocketAddr,
@@ -256,8 +256,8 @@ fn admit(
     Ok(())
 }
 
-/// Tells operators whose connections are refused, once a minute for each address: agents that never
-/// get in show nowhere else.
+/// Logs rejected connections, once a minute per address. Agents that can never connect show up
+/// nowhere else.
 #[derive(Debug, Default)]
 struct Refusals(OncePerAddress);
 

@@ -1,14 +1,14 @@
-//! Calls servers: one mux for each, its streams used again.
+//! The RPC client's connection pool: one mux per server, with reusable streams.
 //!
-//! Owns connections to servers and the streams on them; which server is called is up to
-//! [`Rotation`](super::Rotation).
+//! The pool owns the connections and their streams. [`Rotation`](super::Rotation) decides which
+//! server to call.
 //!
-//! **Invariant**: a stream is used again only after a call that succeeded; whatever else happens on
-//! it, it goes.
-//! **Invariant**: nothing is sent for a stream before a whole request is: older servers wait for the
-//! first octets of each stream in turn.
-//! **Invariant**: one connection at a time is being opened to a server; concurrent callers share
-//! it, or its failure.
+//! **Invariant**: a stream is reused only after a successful call. After any other outcome it is
+//! discarded.
+//! **Invariant**: nothing is sent on a stream until a whole request is ready, because older servers
+//! wait for the first bytes of each stream in turn.
+//! **Invariant**: there is at most one dial in flight per server. Concurrent callers share its
+//! result.
 
 mod mux;
 mod places;
@@ -41,62 +41,63 @@ use super::dial::{self, dial_from};
 use super::octet;
 use super::yamux::{Opener, Settings, Stream};
 
-/// Bytes of answers that are being read, over all muxes. A list of keys can be as large as the store.
+/// Maximum bytes of partly read responses, across all muxes. A key listing can be as large as the
+/// store.
 const HELD_OCTETS_MAX: usize = 2 << 30;
 
-/// Bounds of a pool.
+/// Limits and timeouts of a pool.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct PoolConfig {
-    /// Longest wait for a connection. Default 10 s.
+    /// Timeout for connecting. Default 10 s.
     #[default(Duration::from_secs(10))]
     pub dial_timeout: Duration,
-    /// A mux without calls is closed after this. Default 127 s.
+    /// A mux with no calls is closed after this time. Default 127 s.
     #[default(Duration::from_secs(127))]
     pub idle_timeout: Duration,
-    /// Idle streams kept for each mux. Default 32.
+    /// Maximum idle streams retained per mux. Default 32.
     #[default(32)]
     pub idle_streams_max: usize,
-    /// Streams in use on one mux; more calls wait. Default 256: servers of Consul 1.8 reset
-    /// streams beyond that number of which they have not accepted any.
+    /// Maximum streams in use on one mux; further calls wait. Default 256, because Consul 1.8
+    /// servers reset streams once that many are waiting to be accepted.
     #[default(256)]
     pub streams_max: usize,
-    /// Longest answer, in octets. Default 2 GiB.
+    /// Maximum size of a response, in bytes. Default 2 GiB.
     #[default(HELD_OCTETS_MAX)]
     pub answer_octets_max: usize,
-    /// TLS to servers; `None`, the default, speaks in the clear.
+    /// TLS for connections to servers. The default, `None`, uses plaintext.
     pub tls: Option<Tls>,
-    /// Address that connections come from (`bind_addr`); `None`, the default, leaves it to the system.
+    /// Local address to connect from (`bind_addr`). The default, `None`, lets the OS choose.
     pub source: Option<IpAddr>,
-    /// When a silent server is pinged, and when it is given up.
+    /// When an idle server is pinged, and when it is considered dead.
     pub mux: Settings,
 }
 
-/// Why a call has no result. The texts are those that clients of the reference know.
+/// Why a call failed. The messages match Consul's, which clients know.
 #[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum CallError {
-    /// No connection, or no stream on it in time. Nothing was sent; a retry is safe.
+    /// No connection or stream was available in time. Nothing was sent, so a retry is safe.
     #[error("rpc error getting client: failed to get conn: {source}")]
     Connect {
         /// The server that was called.
         server: SocketAddr,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The server says so. What it means for the state is in the text.
+    /// The server returned an error. Its message says whether state changed.
     #[error("rpc error making call: {0}")]
     Remote(String),
-    /// The stream or connection broke, or the answer cannot be read; the call may have been carried
-    /// out.
+    /// The stream or connection broke, or the response was invalid. The call may have been
+    /// executed.
     #[error("rpc error making call: {0}")]
     Broken(#[source] io::Error),
-    /// No answer in time; the call may have been carried out.
+    /// The call timed out. It may have been executed.
     #[error("rpc error making call: no answer within {0:?}")]
     Deadline(Duration),
 }
 
 figures! {
-    /// Counts the calls to servers, of all pools of an agent together.
+    /// Metrics for outbound calls, shared by all of an agent's pools.
     struct Counts {
         muxes: Gauge = "rpc_client_sessions", "Sessions with servers that are kept for calls";
         dials_failed: Counter = "rpc_client_dials_failed",
@@ -107,7 +108,7 @@ figures! {
     }
 }
 
-/// Muxes with servers. Clones share them, and the places for calls.
+/// A pool of muxes to servers. Clones share the muxes and the concurrency limits.
 #[derive(Clone, Debug)]
 pub struct Pool {
     inner: Arc<Inner>,
@@ -123,27 +124,27 @@ struct Inner {
     servers: Mutex<HashMap<SocketAddr, Arc<Server>>>,
 }
 
-/// One server that was called.
+/// The connection state of one server.
 #[derive(Debug)]
 struct Server {
     address: SocketAddr,
-    /// Dials that have ended.
+    /// The number of completed dials.
     dials: AtomicU64,
-    /// Held while dialling, so that callers share one dial.
+    /// Locked while dialling, so that callers share one dial.
     slot: tokio::sync::Mutex<Slot>,
     probe: tokio::sync::Mutex<Probe>,
-    /// It was given up.
+    /// Cancelled when the server is evicted.
     lost: CancellationToken,
 }
 
 #[derive(Debug, Default)]
 struct Slot {
     mux: Option<Arc<Mux>>,
-    /// How the last dial failed, if it did.
+    /// The error of the last dial, if it failed.
     failure: Option<(io::ErrorKind, String)>,
 }
 
-/// All that a call needs before something is sent.
+/// A permit and a stream: everything a call needs before it sends.
 struct Ready {
     mux: Arc<Mux>,
     stream: ValueReader<Stream>,
@@ -151,7 +152,7 @@ struct Ready {
 }
 
 impl Pool {
-    /// No muxes yet.
+    /// Creates an empty pool.
     pub fn new(config: PoolConfig, metrics: &Metrics, tasks: &Tasks) -> Self {
         Self {
             places: Arc::new(Places::new(config.streams_max)),
@@ -165,13 +166,13 @@ impl Pool {
         }
     }
 
-    /// Gives [`PoolConfig::streams_max`].
+    /// Returns [`PoolConfig::streams_max`].
     pub fn streams_max(&self) -> usize {
         self.inner.config.streams_max
     }
 
-    /// Shares the muxes, with `streams_max` further places at each server: calls that take these
-    /// keep none of the others waiting.
+    /// Returns a pool that shares the muxes but has its own limit on concurrent calls per server,
+    /// so that its calls never make other calls wait.
     #[must_use]
     pub fn with_places(&self, streams_max: usize) -> Self {
         Self {
@@ -180,8 +181,8 @@ impl Pool {
         }
     }
 
-    /// Calls `method` of a server with a request, one value, and gives its result, one value.
-    /// Dropping the future gives the call up: its stream is reset.
+    /// Calls `method` on `server`. The request and the result are one msgpack value each. Dropping
+    /// the future cancels the call and resets its stream.
     ///
     /// # Errors
     /// [`CallError`].
@@ -201,8 +202,8 @@ impl Pool {
         })
     }
 
-    /// Gives up a server that has failed. What waits for it fails now, instead of when the
-    /// connection is found to be dead; a later call dials anew.
+    /// Evicts a failed server. Calls that are waiting for it fail immediately, rather than when the
+    /// connection times out. A later call dials again.
     pub fn give_up(&self, server: SocketAddr) {
         if let Some(server) = self.inner.lock().remove(&server) {
             server.lost.cancel();
@@ -245,7 +246,8 @@ impl Inner {
             () = server.lost.cancelled() => return Err(CallError::Broken(lost())),
         };
         if let Err(CallError::Remote(_)) = &result {
-            // As agents do; where that takes too long it is reset, as after any other failure.
+            // Close the stream cleanly, as Consul agents do. If that times out, dropping it resets
+            // it.
             drop(timeout_at(deadline, ready.stream.stream().shutdown()).await);
         }
         let result = result?;
@@ -253,7 +255,7 @@ impl Inner {
         Ok(result)
     }
 
-    /// A place and a stream of the mux with a server, before `deadline`.
+    /// Acquires a permit and a stream to `server`, before `deadline`.
     async fn ready(
         &self,
         server: &Arc<Server>,
@@ -264,7 +266,7 @@ impl Inner {
         let place = place.map_err(|_| crowded())?.map_err(io::Error::other)?;
         let found = timeout_at(deadline, self.stream(server)).await;
         let (mux, stream) = found.unwrap_or_else(|_| Err(dial::late(server.address)))?;
-        // A timeout does not look at the clock if its future is ready at once.
+        // `timeout_at` ignores the deadline if its future is immediately ready.
         if clock::now() >= deadline {
             return Err(dial::late(server.address));
         }
@@ -280,7 +282,7 @@ impl Inner {
         if let Ok(stream) = mux.stream(&self.budget) {
             return Ok((mux, stream));
         }
-        // It has ended just now, or takes no more streams: another one, once.
+        // The mux has just closed or accepts no more streams. Retry once with a new one.
         let mux = self.mux(server).await?;
         let stream = mux.stream(&self.budget)?;
         Ok((mux, stream))
@@ -291,7 +293,7 @@ impl Inner {
         if let Some(server) = servers.get(&address) {
             return Arc::clone(server);
         }
-        // Those that are neither called nor connected are not kept.
+        // Forget servers that have neither calls nor a connection.
         servers.retain(|_, server| Arc::strong_count(server) > 1 || server.is_connected());
         let server = Arc::new(Server {
             address,
@@ -304,7 +306,7 @@ impl Inner {
         server
     }
 
-    /// The mux with a server; a new one where there is none, or none that is good.
+    /// Returns the open mux to `server`, dialling if there is none.
     async fn mux(&self, server: &Arc<Server>) -> io::Result<Arc<Mux>> {
         let seen = server.dials.load(Ordering::Acquire);
         let mut slot = server.slot.lock().await;
@@ -331,7 +333,7 @@ impl Inner {
         Ok(mux)
     }
 
-    /// A new mux, within the time for it.
+    /// Dials a new mux, within the dial timeout.
     async fn dial(&self, server: SocketAddr) -> io::Result<Opener> {
         let (tls, source) = (self.config.tls.as_ref(), self.config.source);
         let dialled = dial_from(source, server, octet::MUX, tls);
@@ -344,7 +346,7 @@ impl Inner {
         Ok(Opener::start(connection, settings, &self.tasks))
     }
 
-    /// Drops a mux that has not been used for long; it ends with its streams.
+    /// Spawns a task that drops the mux once it is idle. The mux closes with its last stream.
     fn close_when_idle(&self, server: &Arc<Server>, mux: &Arc<Mux>) {
         let (server, mux) = (Arc::downgrade(server), Arc::downgrade(mux));
         let timeout = self.config.idle_timeout;
@@ -358,6 +360,7 @@ impl Inner {
                     return;
                 };
                 let mut slot = server.slot.lock().await;
+                // Check again: the mux may have been used during the sleep.
                 if mux.idle_until(timeout) <= clock::now() {
                     slot.mux.take_if(|it| Arc::ptr_eq(it, &mux));
                     return;
@@ -366,7 +369,7 @@ impl Inner {
         });
     }
 
-    /// A panic elsewhere does not make the table useless.
+    /// Locks the server table, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, HashMap<SocketAddr, Arc<Server>>> {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -379,13 +382,13 @@ impl Server {
     }
 }
 
-/// The error of a call to a server that is given up meanwhile.
+/// Returns the error for a call whose server was evicted.
 fn lost() -> io::Error {
     let text = "the server has failed";
     io::Error::new(io::ErrorKind::ConnectionAborted, text)
 }
 
-/// The error of a call that waits too long for others to end.
+/// Returns the error for a call that timed out waiting for a permit.
 fn crowded() -> io::Error {
     let text = "no stream became free in time";
     io::Error::new(io::ErrorKind::TimedOut, text)

@@ -1,4 +1,4 @@
-//! A mux with a server: its streams, and one call on one of them.
+//! A pooled mux: its idle streams, and the exchange of one call.
 
 use std::io;
 use std::pin::pin;
@@ -19,14 +19,14 @@ use crate::codec::{
 };
 use crate::yamux::{Opener, Stream};
 
-/// Longest text of an error beside the method's name, in octets.
+/// Maximum size of the error message in a response header, in bytes.
 const ERROR_OCTETS_MAX: usize = 64 << 10;
 
-/// One mux. It ends with the last holder of it and of its streams.
+/// A mux to one server. It closes once it and all its streams are dropped.
 #[derive(Debug)]
 pub(super) struct Mux {
     opener: Opener,
-    /// Number of the last call.
+    /// Sequence number of the last call.
     sequence: AtomicU64,
     state: Mutex<State>,
     _counted: GaugeGuard,
@@ -34,16 +34,16 @@ pub(super) struct Mux {
 
 #[derive(Debug)]
 struct State {
-    /// Streams that wait for the next call, the last used one last.
+    /// Streams available for reuse, with the most recently used one last.
     idle: Vec<ValueReader<Stream>>,
-    /// Calls that are under way.
+    /// The number of calls in flight.
     calls: usize,
     /// When the last call ended.
     since: Instant,
 }
 
 impl Mux {
-    /// Nothing was called yet.
+    /// Creates a mux with no streams.
     pub(super) fn new(opener: Opener, counted: GaugeGuard) -> Self {
         Self {
             opener,
@@ -57,18 +57,18 @@ impl Mux {
         }
     }
 
-    /// Whether calls can still begin.
+    /// Returns whether new calls can start.
     pub(super) fn is_open(&self) -> bool {
         !self.opener.is_closed()
     }
 
-    /// A stream for one call: the one that was used last, else a new one.
+    /// Returns the most recently used idle stream, or opens a new one.
     ///
     /// # Errors
-    /// The mux has ended, or takes no more streams. Nothing was sent.
+    /// The mux has closed or accepts no more streams. Nothing was sent.
     pub(super) fn stream(&self, budget: &Budget) -> io::Result<ValueReader<Stream>> {
         loop {
-            // The lock is given back before the stream is looked at.
+            // Release the lock before polling the stream.
             let kept = self.lock().idle.pop();
             let Some(mut stream) = kept else {
                 let stream = self.opener.open()?;
@@ -80,9 +80,9 @@ impl Mux {
         }
     }
 
-    /// Keeps a stream on which a call has succeeded, if not too many are kept.
+    /// Retains a stream for reuse after a successful call, unless too many are idle already.
     pub(super) fn keep(&self, mut stream: ValueReader<Stream>, streams_max: usize) {
-        // This also gives back what the answer took of the budget.
+        // Polling also releases the memory that the response reserved.
         if !is_quiet(&mut stream) {
             return;
         }
@@ -92,10 +92,10 @@ impl Mux {
         }
     }
 
-    /// One request, and its answer of at most `octets_max`.
+    /// Sends one request and reads its response, up to the given size limit.
     ///
     /// # Errors
-    /// Any [`CallError`] but `Connect`; the stream is of no more use.
+    /// Any [`CallError`] except `Connect`. The stream is unusable afterwards.
     pub(super) async fn exchange(
         &self,
         incoming: &mut ValueReader<Stream>,
@@ -120,7 +120,8 @@ impl Mux {
         Err(CallError::Remote(header.error))
     }
 
-    /// When it will not have been used for `timeout`; so long from now while a call is under way.
+    /// Returns when the mux will have been idle for `timeout`, counting from now if a call is in
+    /// flight.
     pub(super) fn idle_until(&self, timeout: Duration) -> Instant {
         let state = self.lock();
         let since = match state.calls {
@@ -130,17 +131,17 @@ impl Mux {
         since + timeout
     }
 
-    /// A panic elsewhere does not make the streams useless.
+    /// Locks the state, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A call that is under way, however it ends.
+/// Counts a call as in flight until it is dropped.
 pub(super) struct UnderWay<'a>(&'a Mux);
 
 impl<'a> UnderWay<'a> {
-    /// A call begins.
+    /// Records the start of a call.
     pub(super) fn begin(mux: &'a Mux) -> Self {
         mux.lock().calls += 1;
         Self(mux)
@@ -155,7 +156,7 @@ impl Drop for UnderWay<'_> {
     }
 }
 
-/// Sends a request in one piece, and reads what comes back.
+/// Sends a request in a single write and reads the response.
 async fn answer(
     incoming: &mut ValueReader<Stream>,
     header: &RequestHeader,
@@ -174,14 +175,14 @@ async fn answer(
     Ok((header, result))
 }
 
-/// Whether nothing comes on a stream on which nothing is asked: neither an end, nor an answer.
+/// Returns whether an idle stream has neither unexpected data nor EOF pending.
 fn is_quiet(stream: &mut ValueReader<Stream>) -> bool {
     let mut begun = pin!(stream.begin());
     let mut context = Context::from_waker(Waker::noop());
     begun.as_mut().poll(&mut context).is_pending()
 }
 
-/// A failure in the words that clients know.
+/// Converts an error to the wording that Consul clients know.
 fn told(error: FrameError) -> io::Error {
     match error {
         FrameError::Io(error) => match error.kind() {

@@ -1,4 +1,4 @@
-//! Bounds how many calls of one kind are under way to each server.
+//! Limits the number of concurrent calls of one kind to each server.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::Semaphore;
 
-/// Places for calls, as many at each server.
+/// One semaphore per server, each with the same number of permits.
 #[derive(Debug)]
 pub(super) struct Places {
     streams_max: usize,
@@ -14,7 +14,7 @@ pub(super) struct Places {
 }
 
 impl Places {
-    /// `streams_max` places at each server.
+    /// Creates limits with the given number of permits per server.
     pub(super) fn new(streams_max: usize) -> Self {
         Self {
             streams_max,
@@ -22,14 +22,14 @@ impl Places {
         }
     }
 
-    /// Those at one server.
+    /// Returns the semaphore for `server`.
     pub(super) fn at(&self, server: SocketAddr) -> Arc<Semaphore> {
         let servers = self.servers.lock();
         let mut servers = servers.unwrap_or_else(PoisonError::into_inner);
         if let Some(places) = servers.get(&server) {
             return Arc::clone(places);
         }
-        // Places that no task has or waits for are as good as new ones.
+        // A semaphore that nobody holds or awaits can be recreated when needed.
         servers.retain(|_, places| Arc::strong_count(places) > 1);
         let places = Arc::new(Semaphore::new(self.streams_max));
         servers.insert(server, Arc::clone(&places));

@@ -1,9 +1,9 @@
-//! Finds out within two seconds that a server has fallen silent while calls wait for it.
+//! Detects within two seconds that a server has become unresponsive while calls are waiting for it.
 //!
-//! A mux pings only after 30 s of silence, which keeps idle agents cheap, and gossip may go on
-//! reaching a server whose RPC port is cut off.
+//! A mux pings only after 30 s of silence, which keeps idle agents cheap. Gossip does not help
+//! either, since it may still reach a server whose RPC port is cut off.
 //!
-//! **Invariant**: a server gets at most one ping a second, however many calls wait for it.
+//! **Invariant**: a server gets at most one ping per second, however many calls are waiting for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use herald_base::clock;
 
 use super::{CallError, Pool};
 
-/// Time between two pings, and the longest wait for the answer to one.
+/// The interval between pings, which is also their timeout.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pings to one server. Waiting calls queue for it, and the first of them sends the pings.
+/// Ping state for one server. Waiting calls queue on its lock, and the holder sends the pings.
 #[derive(Debug, Default)]
 pub(super) struct Probe {
     sent: Option<Instant>,
-    /// When a ping was last given up.
+    /// When a ping last failed.
     missed: Option<Instant>,
 }
 
@@ -31,7 +31,8 @@ impl Pool {
     /// Waits until the server at `address` misses a ping. Sends none during the first second.
     pub(crate) async fn until_silent(&self, address: SocketAddr) {
         if self.inner.config.mux.ping_interval <= INTERVAL {
-            // The mux notices by itself, and is not misled by a ping that queues on a slow link.
+            // The mux detects this itself, and is not misled by a ping that is queued on a slow
+            // link.
             return std::future::pending().await;
         }
         let begin = clock::now();
@@ -41,12 +42,12 @@ impl Pool {
         while probe.missed.is_none_or(|missed| missed < begin) {
             sleep_until(probe.sent.map_or(begin, |sent| sent + INTERVAL)).await;
             let deadline = *probe.sent.insert(clock::now()) + INTERVAL;
-            // The waiting calls may have taken all places of the pool.
+            // Use a separate permit, since the waiting calls may hold all of the pool's.
             let place = Arc::new(Semaphore::new(1));
             let ping = self
                 .inner
                 .call(address, place, "Status.Ping", &[0x80], deadline);
-            // A refusal is a sign of life too.
+            // An error response also shows that the server is alive.
             if !matches!(ping.await, Ok(_) | Err(CallError::Remote(_))) {
                 probe.missed = Some(clock::now());
             }

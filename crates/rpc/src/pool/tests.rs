@@ -1,4 +1,4 @@
-//! Calls over real sockets. Where time matters, it is paused once the connection stands.
+//! Pool tests over real sockets. Where time matters, it is paused once connected.
 
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -11,7 +11,7 @@ use crate::test_server::{NOTHING, PATIENCE, TestServer, later};
 
 type Called = Result<Vec<u8>, CallError>;
 
-/// A pool with what is needed to watch it.
+/// A pool with its metrics and tasks.
 struct Watched {
     pool: Pool,
     metrics: Metrics,
@@ -32,7 +32,7 @@ impl Watched {
         self.pool.call(server, method, NOTHING, later()).await
     }
 
-    /// So many calls at the same time.
+    /// Makes `count` concurrent calls.
     async fn call_often(&self, count: usize, server: SocketAddr) -> Vec<Called> {
         let mut calls = JoinSet::new();
         for _ in 0..count {
@@ -47,7 +47,7 @@ impl Watched {
         assert_eq!(text.matches(line).count(), 1, "{line} in\n{text}");
     }
 
-    /// Calls in a task of its own; the call is given up when the task is dropped.
+    /// Spawns a call that never completes. It is cancelled with its task.
     fn park(&self, server: SocketAddr) {
         let pool = self.pool.clone();
         self.tasks.spawn(async move {
@@ -56,7 +56,7 @@ impl Watched {
     }
 }
 
-/// The paused time stands at this point, but for what timers round up.
+/// Asserts that the paused clock is at `point`, allowing for timer rounding.
 fn assert_reached(point: Instant) {
     let over = clock::now().checked_duration_since(point);
     assert!(
@@ -74,7 +74,7 @@ fn small() -> PoolConfig {
     }
 }
 
-/// A listener that takes connections and never says anything, and a pool that waits for TLS on them.
+/// Returns a listener that never responds, and a pool that waits for a TLS handshake from it.
 async fn silent() -> (TcpListener, SocketAddr, Watched) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -97,7 +97,7 @@ async fn calls_of_all_kinds_share_one_connection_and_keep_none_of_another_kind_w
     });
     server.sees(|seen| seen.count("Test.Park") == 1).await;
     watched.call(address, "Test.Echo").await.unwrap();
-    // Its only place is taken.
+    // Its only permit is taken.
     let soon = clock::now() + Duration::from_millis(50);
     let error = waits.call(address, "Test.Echo", NOTHING, soon).await;
     assert!(matches!(error, Err(CallError::Connect { .. })), "{error:?}");
@@ -119,7 +119,7 @@ async fn connections_come_from_the_address_that_the_agent_binds() {
     assert_eq!(peer.ip(), source);
 }
 
-/// An address at which nobody listens.
+/// Returns an address that nothing listens on.
 async fn nobody() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     listener.local_addr().unwrap()
@@ -150,7 +150,7 @@ async fn a_result_comes_whole_whatever_its_length() {
         .pool
         .call(server.address, "Test.Echo", &body, later());
     assert!(called.await.unwrap() == body);
-    // What it took of the memory for answers is free again although the stream waits.
+    // The response's memory is released even though the stream is retained.
     assert_eq!(server.seen().streams, 1);
     assert!(watched.pool.inner.budget.has(HELD_OCTETS_MAX));
 }
@@ -249,11 +249,11 @@ async fn callers_share_a_dial_and_its_failure() {
         assert!(error.to_string().ends_with(&text), "{error}");
         assert!(matches!(error, CallError::Connect { .. }));
     }
-    // Sharing makes them wait once, not one after the other.
+    // The callers wait for one timeout together, not one each.
     assert_reached(begin + Duration::from_secs(10));
     watched.assert_counted("herald_rpc_client_dials_failed_total 1");
     watched.assert_counted("herald_rpc_client_calls_failed_total{kind=\"connect\"} 20");
-    // Who comes later tries again.
+    // A later caller dials again.
     watched.call(address, "Test.Echo").await.unwrap_err();
     watched.assert_counted("herald_rpc_client_dials_failed_total 2");
 }
@@ -289,7 +289,7 @@ async fn callers_share_one_new_connection() {
         assert_eq!(called.unwrap(), NOTHING);
     }
     assert_eq!(server.seen().connections, 1);
-    // As many streams wait as may; the others were finished or reset.
+    // At most 32 streams stay idle. The others were closed or reset.
     server
         .sees(|seen| seen.streams - seen.finished - seen.reset <= 32)
         .await;
@@ -311,7 +311,7 @@ async fn calls_beyond_the_places_wait_for_one() {
     assert_reached(deadline);
     resume();
     let next = watched.call(server.address, "Test.Echo");
-    // The parked calls end with their tasks, which frees both places.
+    // The parked calls end with their tasks, which frees both permits.
     watched.tasks.stopping().cancel();
     tokio::time::timeout(PATIENCE, next)
         .await
@@ -328,7 +328,7 @@ async fn a_mux_without_calls_is_closed() {
     resume();
     watched.call(server.address, "Test.Echo").await.unwrap();
     pause();
-    // It is the time since the last call that counts.
+    // Idle time counts from the last call.
     tokio::time::sleep(Duration::from_secs(19)).await;
     watched.assert_counted("herald_rpc_client_sessions 1");
     assert_eq!(server.seen().closed, 0);
@@ -366,7 +366,7 @@ async fn a_server_that_goes_breaks_its_calls_and_is_dialled_anew() {
     assert_eq!(server.seen().connections, 2);
     let address = server.kill().await;
     let again = TestServer::at(address).await;
-    // It may not have been noticed yet that the mux has ended.
+    // The pool may not have noticed yet that the mux has closed.
     if watched.call(address, "Test.Echo").await.is_err() {
         watched.call(address, "Test.Echo").await.unwrap();
     }
@@ -387,7 +387,7 @@ async fn a_server_that_is_given_up_keeps_nobody_waiting() {
     let (error, ()) = tokio::join!(waiting, given_up);
     let error = error.unwrap_err();
     assert!(matches!(error, CallError::Broken(_)), "{error}");
-    // Its connection is not used again, and that of the other one is left alone.
+    // Its connection is not reused, and the other server's is unaffected.
     server.sees(|seen| seen.closed == 1).await;
     watched.call(server.address, "Test.Echo").await.unwrap();
     assert_eq!(server.seen().connections, 2);

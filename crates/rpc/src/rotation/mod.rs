@@ -1,10 +1,10 @@
-//! Which server is called next, and when a call is repeated.
+//! Server selection and retries for the RPC client.
 //!
-//! Owns the order of the servers; connections are the [`Pool`]'s. Source: what agents were seen to do,
-//! with one and with two servers.
+//! This module owns the order of the servers; the [`Pool`] owns the connections. Based on the
+//! observed behaviour of Consul agents with one and two servers.
 //!
-//! **Invariant**: a call is repeated only where nothing was sent, or where the server says that it
-//! has no leader to carry it out.
+//! **Invariant**: a call is retried only if nothing was sent, or if the server reported that it has
+//! no leader.
 
 use std::borrow::Cow;
 use std::io;
@@ -22,27 +22,27 @@ use herald_base::task::Tasks;
 
 use super::{CallError, Pool};
 
-/// How long a call waits for a leader in all.
+/// Total time for which a call waits for a leader.
 const HOLD: Duration = Duration::from_secs(7);
-/// Longest pause before it asks again: a sixteenth of that.
+/// Maximum delay between retries: a sixteenth of the wait for a leader.
 const PAUSE_MAX: Duration = Duration::from_micros(437_500);
-/// Least time for an answer with which a call is repeated: one that ends at its deadline tells less
-/// than the error before.
+/// A call is retried only if this much time is left, since a timeout would be less informative than
+/// the previous error.
 const LAST_ATTEMPT: Duration = Duration::from_millis(500);
-/// The error text of a server that knows no leader.
+/// The error message of a server that knows no leader.
 const NO_LEADER: &str = "No cluster leader";
-/// Least time between two returns to the preferred order; the longest is half as much more.
+/// Minimum interval between returns to the preferred order. Jitter adds up to half as much again.
 const RESTORE_INTERVAL: Duration = Duration::from_secs(120);
-/// Longest wait for a sign of life.
+/// Timeout for a ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same when all servers are pinged at once, since this agent may be cut off.
+/// Timeout for pinging all servers at once, when this agent may be partitioned.
 const CUT_OFF_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Servers in the order in which they are to be called: the first one is, until a call fails.
+/// The order in which servers are called. The first is used until a call to it fails.
 #[derive(Debug, Default)]
 pub struct Rotation {
     servers: Mutex<Order>,
-    /// Whether a server has fallen silent, and none has answered [`Caller::ensure_reachable`] since.
+    /// Set when a server becomes unresponsive, until one answers [`Caller::ensure_reachable`].
     may_be_cut_off: AtomicBool,
 }
 
@@ -50,14 +50,15 @@ pub struct Rotation {
 #[derive(Debug, Default)]
 struct Order {
     current: Vec<SocketAddr>,
-    /// The order without failures. It is random, which spreads the agents, and stays, so that an agent
-    /// needs only one mux.
+    /// The order in the absence of failures. It is random, to spread agents over the servers, and
+    /// stable, so that an agent needs only one mux.
     preferred: Vec<SocketAddr>,
     has_moved: bool,
 }
 
 impl Rotation {
-    /// Takes the list that gossip gives: new ones enter at a random place, those not in it go.
+    /// Updates the servers from gossip. New ones are inserted at random positions and missing ones
+    /// are removed.
     pub fn set(&self, servers: &[SocketAddr]) {
         let Order {
             current, preferred, ..
@@ -73,7 +74,7 @@ impl Rotation {
         }
     }
 
-    /// Puts `servers` behind all others.
+    /// Moves `servers` behind all the others.
     pub fn put_last(&self, servers: &[SocketAddr]) {
         let order = &mut *self.lock();
         for list in [&mut order.current, &mut order.preferred] {
@@ -81,7 +82,7 @@ impl Rotation {
         }
     }
 
-    /// The one to call.
+    /// Returns the server to call next.
     pub fn first(&self) -> Option<SocketAddr> {
         self.lock().current.first().copied()
     }
@@ -95,24 +96,24 @@ impl Rotation {
             .find(|it| !skipped.contains(it))
     }
 
-    /// Lists all servers by address.
+    /// Returns all servers, sorted by address.
     pub fn all(&self) -> Vec<SocketAddr> {
         let mut all = self.lock().current.clone();
         all.sort_unstable();
         all
     }
 
-    /// Number of servers.
+    /// Returns the number of servers.
     pub fn len(&self) -> usize {
         self.lock().current.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are no servers.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// A call failed: that server, if it is still the first, goes to the end.
+    /// Records a failed call: moves `server` to the back if it is still first.
     pub fn failed(&self, server: SocketAddr) {
         let order = &mut *self.lock();
         if order.current.first() == Some(&server) {
@@ -121,12 +122,12 @@ impl Rotation {
         }
     }
 
-    /// Whether a failure or a return has made another server the first since the last call.
+    /// Returns whether a failure or a restore has changed the first server, and clears that flag.
     pub fn take_moved(&self) -> bool {
         std::mem::take(&mut self.lock().has_moved)
     }
 
-    /// Returns to the preferred order. Whether another server is the first now.
+    /// Restores the preferred order. Returns whether the first server changed.
     pub fn restore(&self) -> bool {
         let order = &mut *self.lock();
         let has_moved = order.current.first() != order.preferred.first();
@@ -135,31 +136,31 @@ impl Rotation {
         has_moved
     }
 
-    /// A panic elsewhere does not make the list useless.
+    /// Locks the order, ignoring poisoning.
     fn lock(&self) -> MutexGuard<'_, Order> {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Why a call to the servers has no result.
+/// Why a call to the servers failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallerError {
-    /// No server is known. Nothing was changed; a retry is safe.
+    /// No server is known. Nothing was changed, so a retry is safe.
     #[error("No known Consul servers")]
     NoServers,
-    /// The last server that was asked did not answer.
+    /// The call to the last server tried failed.
     #[error(transparent)]
     Call(#[from] CallError),
 }
 
-/// The failures after which the next server is called first.
+/// Which errors move a server to the back of the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Blame {
-    /// All of them.
+    /// Every error.
     Any,
-    /// All but refusals: another server would refuse the same.
+    /// Every error except a rejection, which another server would repeat.
     NoRefusal,
-    /// Those of the connection: the server only passes the call on.
+    /// Only connection errors, for calls that the server merely relays.
     Connection,
 }
 
@@ -173,7 +174,8 @@ impl Blame {
     }
 }
 
-/// Calls whichever server is first, and waits for a leader. Clones share the order.
+/// Calls the first server in the rotation, retrying until there is a leader. Clones share the
+/// rotation.
 #[derive(Clone, Debug)]
 pub struct Caller {
     pool: Pool,
@@ -184,7 +186,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Calls through `pool`.
+    /// Creates a caller that uses `pool`.
     pub fn new(pool: Pool, rotation: Arc<Rotation>, blame: Blame) -> Self {
         Self {
             pool,
@@ -194,9 +196,9 @@ impl Caller {
         }
     }
 
-    /// Gives a caller, with the same places, for blocking queries that must not miss a change. Such a
-    /// call breaks within 2 s of its server falling silent, and its 7 s for a leader begin when a
-    /// server first says that it has none.
+    /// Returns a caller for blocking queries that must not miss a change, with the same concurrency
+    /// limit. Its calls fail within 2 s of their server becoming unresponsive, and their 7 s wait
+    /// for a leader starts only when a server first reports having none.
     #[must_use]
     pub fn blocking(&self) -> Self {
         Self {
@@ -205,8 +207,8 @@ impl Caller {
         }
     }
 
-    /// Returns to the preferred order every two to three minutes, and moves on again if that server
-    /// answers no ping.
+    /// Spawns a task that restores the preferred order every two to three minutes, and rotates past
+    /// servers that do not answer a ping.
     pub fn keep_spread(&self, tasks: &Tasks) {
         let caller = self.clone();
         tasks.spawn(async move {
@@ -225,12 +227,11 @@ impl Caller {
         });
     }
 
-    /// Calls `method`. What is answered with `No cluster leader` is repeated for up to 7 s, while
-    /// half a second is left until the deadline; a failed connection goes on to the next server,
-    /// once for each.
+    /// Calls `method`. After `No cluster leader`, retries for up to 7 s, as long as half a second
+    /// remains before the deadline. After a failure to connect, tries each other server once.
     ///
     /// # Errors
-    /// [`CallerError`], which says whether the call may have been carried out.
+    /// [`CallerError`], which says whether the call may have been executed.
     pub async fn call(
         &self,
         method: &str,
@@ -241,8 +242,8 @@ impl Caller {
             .await
     }
 
-    /// Calls `method` like [`Caller::call`], with a request that is made anew each time that it is
-    /// sent: one that waits has less time left then.
+    /// Like [`Caller::call`], but builds the request again for each attempt, since a blocking query
+    /// has less time left by then.
     ///
     /// # Errors
     /// As [`Caller::call`].
@@ -255,12 +256,13 @@ impl Caller {
         let begin = clock::now();
         let last = deadline.checked_sub(LAST_ATTEMPT).unwrap_or(begin);
         let mut held_since = (!self.is_blocking).then_some(begin);
-        // Other calls turn the rotation too, so counting attempts could skip the one living server.
+        // Other calls also advance the rotation, so counting attempts could skip the only live
+        // server.
         let mut unreachable = Vec::new();
         let mut server = self.rotation.first().ok_or(CallerError::NoServers)?;
         loop {
             let (body, sent) = (body(), clock::now());
-            // Boxed, so that other calls do not carry the room for it.
+            // Boxed to keep the future of non-blocking calls small.
             let silent = async { Box::pin(self.pool.until_silent(server)).await };
             let error = tokio::select! {
                 biased;
@@ -279,13 +281,15 @@ impl Caller {
             }
             let now = clock::now();
             match &error {
-                // A server that only passes the call on has waited for a leader itself.
+                // A server that relays the call has already waited for a leader.
                 CallError::Remote(_) if self.blame == Blame::Connection => return Err(error.into()),
                 CallError::Remote(text) if text.contains(NO_LEADER) => {
-                    // No server holds a call this long without a leader: it had one in between.
+                    // No server holds a call this long without a leader, so it had one meanwhile.
+                    // Restart the wait.
                     held_since.take_if(|_| self.is_blocking && now > sent + 2 * HOLD);
                     let hold = last.min(*held_since.get_or_insert(now) + HOLD);
-                    // A dead leader refuses the connection in each round, and must not end the hold.
+                    // A dead leader refuses the connection in every round, which must not end the
+                    // wait.
                     unreachable.clear();
                     let Some(pause) = pause(now, hold, rand::rng().random()) else {
                         return Err(error.into());
@@ -299,11 +303,12 @@ impl Caller {
         }
     }
 
-    /// After a server has fallen silent, pings all servers at once; otherwise returns at once. An agent
-    /// that is cut off would else wait for each of them in turn, for longer than a lock-delay lasts.
+    /// Pings all servers concurrently if one was recently unresponsive, and otherwise returns
+    /// immediately. Without this, a partitioned agent would wait for each server in turn, for
+    /// longer than a lock-delay.
     ///
     /// # Errors
-    /// No server has answered within 2 s. Nothing was changed.
+    /// No server responded within 2 s. Nothing was changed.
     pub async fn ensure_reachable(&self) -> Result<(), CallerError> {
         let may_be_cut_off = &self.rotation.may_be_cut_off;
         if !may_be_cut_off.load(Ordering::Relaxed) {
@@ -326,17 +331,17 @@ impl Caller {
         Ok(())
     }
 
-    /// Gives the pool, for calls to one particular server.
+    /// Returns the pool, for calls to a specific server.
     pub fn pool(&self) -> &Pool {
         &self.pool
     }
 
-    /// Gives up a server that has failed: what waits for it fails now.
+    /// Evicts a failed server, so that calls waiting for it fail immediately.
     pub fn give_up(&self, server: SocketAddr) {
         self.pool.give_up(server);
     }
 
-    /// Whether the first server gives a sign of life; else another one is first now.
+    /// Pings the first server and returns whether it responded. If it did not, rotates to the next.
     async fn ping(&self) -> bool {
         let Some(server) = self.rotation.first() else {
             return true;
@@ -353,8 +358,8 @@ impl Caller {
     }
 }
 
-/// How long to wait before a server is asked for its leader again, by a `share` from 0 to 1; `None`
-/// if that takes longer than `hold`.
+/// Returns the delay before the next retry, as a fraction (0 to 1) of the maximum, or `None` if it
+/// would outlast the wait for a leader.
 fn pause(now: Instant, hold: Instant, share: f64) -> Option<Duration> {
     let pause = PAUSE_MAX.mul_f64(share);
     (now + pause < hold).then_some(pause)

@@ -1,4 +1,4 @@
-//! The order by itself, and calls to servers on real sockets.
+//! Tests of the rotation alone, and of calls to servers on real sockets.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ fn order(rotation: &Rotation) -> Vec<SocketAddr> {
     rotation.lock().current.clone()
 }
 
-/// A caller with what is needed to watch it.
+/// A caller with its metrics and tasks.
 struct Watched {
     caller: Caller,
     metrics: Metrics,
@@ -36,7 +36,7 @@ impl Watched {
         let (metrics, tasks) = (Metrics::new(), Tasks::new());
         let pool = Pool::new(PoolConfig::default(), &metrics, &tasks);
         let rotation = Arc::new(rotation(servers));
-        // Servers are called in the order of the test.
+        // Replace the random order with the test's.
         *rotation.lock() = Order {
             has_moved: false,
             current: servers.to_vec(),
@@ -58,7 +58,7 @@ impl Watched {
     }
 }
 
-/// An address at which nobody listens.
+/// Returns an address that nothing listens on.
 async fn nobody() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     listener.local_addr().unwrap()
@@ -96,7 +96,7 @@ fn only_the_first_server_moves_to_the_end() {
     assert_eq!(order(&rotation), [first, second, third]);
     rotation.failed(first);
     assert_eq!(order(&rotation), [second, third, first]);
-    // Of calls that failed at the same time one counts.
+    // Concurrent failures of one server rotate only once.
     rotation.failed(first);
     assert_eq!(order(&rotation), [second, third, first]);
     rotation.set(&[]);
@@ -191,7 +191,7 @@ async fn the_living_server_is_reached_however_other_calls_turn_the_rotation() {
     let (server, dead) = (TestServer::start().await, nobody().await);
     let watched = Watched::new(&[dead, server.address]);
     let body = || {
-        // The dead server is the first again after each attempt.
+        // Put the dead server first again before each attempt.
         watched.caller.rotation.lock().current = vec![dead, dead, server.address];
         Cow::Borrowed(NOTHING)
     };
@@ -224,7 +224,7 @@ async fn no_leader_is_told_within_the_deadline() {
         "rpc error making call: No cluster leader"
     );
     assert!(clock::now() < deadline);
-    // They are asked in turn, several times: pauses are 219 ms in the mean.
+    // The servers are tried alternately, several times. The mean delay is 219 ms.
     let (first, second) = (first.seen().calls.len(), second.seen().calls.len());
     assert!(
         first >= 2 && first.abs_diff(second) <= 1,
@@ -289,7 +289,7 @@ async fn the_preferred_server_is_tried_again_after_two_to_three_minutes() {
     let watched = Watched::new(&[preferred, server.address]);
     watched.caller.rotation.failed(preferred);
     watched.caller.keep_spread(&watched.tasks);
-    // The task has begun to wait once it has run.
+    // Let the task start its sleep.
     tokio::task::yield_now().await;
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(119)).await;
@@ -304,7 +304,7 @@ async fn the_preferred_server_is_tried_again_after_two_to_three_minutes() {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(62)).await;
     tokio::time::resume();
-    // The preferred one does not answer, which makes this one the first again.
+    // The preferred server does not respond, so this one becomes first again.
     server.sees(|seen| seen.count("Status.Ping") == 1).await;
     assert_eq!(watched.order()[0], server.address);
 }

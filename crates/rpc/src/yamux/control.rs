@@ -1,15 +1,15 @@
-//! Frames of a mux that belong to none of its streams.
+//! Control frames, which belong to no open stream.
 
 use super::frame::{Flags, Header, Kind};
 
-/// A frame of the mux itself, or for a stream that it does not know.
+/// A frame for the mux itself, or for a stream that it does not track.
 #[derive(Debug)]
 pub(super) enum Control {
-    /// Whether the peer lives, with a token.
+    /// A ping, with its token.
     Ask(u32),
-    /// The peer's token, given back.
+    /// The response to a ping, echoing its token.
     Answer(u32),
-    /// A stream that is not taken.
+    /// A reset for a stream that was not accepted.
     Refuse(u32),
 }
 

@@ -1,8 +1,8 @@
-//! Owns the connection of a mux: one future reads, writes and watches the time.
+//! Drives the connection of a mux: one future reads, writes and runs the timers.
 //!
-//! **Invariant**: octets that cannot be written do not hold up reading, save that a peer which asks
-//! and does not listen is not read any more.
-//! **Invariant**: an idle mux has no buffer.
+//! **Invariant**: blocked writes do not block reading, except that reading pauses for a peer that
+//! keeps requesting control frames without reading them.
+//! **Invariant**: an idle mux holds no buffer.
 
 use std::future::poll_fn;
 use std::io;
@@ -22,33 +22,33 @@ use super::timers::{Due, Timers};
 use super::{MuxEnd, Settings, Stream};
 use crate::Octets;
 
-/// Octets of one read. They lie on the stack, so that muxes need no buffer to wait with.
+/// Size of the read buffer. It is on the stack, so that waiting muxes hold no memory.
 const READ_OCTETS: usize = 16_384;
-/// Reads and writes before other tasks have their turn.
+/// Maximum rounds of reading and writing before yielding to other tasks.
 const ROUNDS_MAX: usize = 32;
-/// The reason of a go-away for a peer that broke the protocol.
+/// The go-away code for a protocol error.
 const GO_AWAY_PROTOCOL: u32 = 1;
 
-/// A mux's connection. Dropping it ends the mux.
+/// Owns a mux's connection. Dropping it closes the mux.
 pub(super) struct Driver<C> {
     connection: C,
     shared: Arc<Shared>,
     receiver: Receiver,
-    /// Frames being written, and how much of them was.
+    /// Frames being written, and how many of their bytes have been.
     out: Vec<u8>,
     written: usize,
-    /// The connection may still hold octets back.
+    /// The connection may still be buffering bytes.
     unflushed: bool,
-    /// Too many answers are due to read on.
+    /// Reading is paused because too many control frames are queued.
     crowded: bool,
     timers: Timers,
     answer_timeout: Duration,
-    /// Streams that the peer has opened with the last read.
+    /// Streams that the peer opened during the last read.
     opened: Vec<u32>,
 }
 
 impl<C: Octets> Driver<C> {
-    /// Drives `connection` for the streams in `shared`.
+    /// Creates a driver for `connection` and the streams in `shared`.
     pub(super) fn new(connection: C, settings: Settings, shared: Arc<Shared>) -> Self {
         Self {
             connection,
@@ -64,15 +64,15 @@ impl<C: Octets> Driver<C> {
         }
     }
 
-    /// Runs the mux to its end; gives what the peer opens to `accept`.
+    /// Runs the mux until it closes, passing streams that the peer opens to `accept`.
     pub(super) async fn run(&mut self, mut accept: impl FnMut(Stream) + Send) -> MuxEnd {
         let end = poll_fn(|cx| self.poll(cx, &mut accept)).await;
         self.shared.with(State::end);
         match end {
             StopReason::Done => {
-                // Inside TLS this says that nothing was cut off.
+                // With TLS, this sends `close_notify` to show that nothing was truncated.
                 let shutdown = poll_fn(|cx| Pin::new(&mut self.connection).poll_shutdown(cx));
-                // The mux is over whether or not the peer hears of it.
+                // The mux is closed whether or not the shutdown reaches the peer.
                 let _ = tokio::time::timeout(self.answer_timeout, shutdown).await;
                 MuxEnd::Closed
             }
@@ -98,11 +98,12 @@ impl<C: Octets> Driver<C> {
                 return self.poll_timers(cx);
             }
         }
+        // Yield to other tasks, but ask to be polled again.
         cx.waker().wake_by_ref();
         self.poll_timers(cx)
     }
 
-    /// Writes and reads once. Whether either got on.
+    /// Writes and reads once. Returns whether either made progress.
     fn poll_round(
         &mut self,
         cx: &mut Context<'_>,
@@ -119,7 +120,7 @@ impl<C: Octets> Driver<C> {
             let owes_answer = || shared.with(|state| state.owes_answer());
             match self.timers.poll(cx, owes_answer) {
                 Poll::Pending => return Poll::Pending,
-                // Wakes this task, if there was nothing to write.
+                // Queuing the ping wakes this task if it had nothing to write.
                 Poll::Ready(Due::Ask) => shared.with(State::ask),
                 Poll::Ready(Due::Silent) => {
                     return Poll::Ready(MuxEnd::Silent(self.answer_timeout).into());
@@ -128,7 +129,7 @@ impl<C: Octets> Driver<C> {
         }
     }
 
-    /// Writes what is due. Whether octets were taken.
+    /// Writes pending frames. Returns whether any progress was made.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Result<bool, StopReason> {
         if self.out.is_empty() {
             let out = &mut self.out;
@@ -138,6 +139,7 @@ impl<C: Octets> Driver<C> {
                 output
             });
             if output == Output::Nothing || output == Output::Done {
+                // Free the buffer while idle.
                 self.out = Vec::new();
             }
             if output == Output::Done && !self.unflushed {
@@ -159,7 +161,7 @@ impl<C: Octets> Driver<C> {
         Ok(moved)
     }
 
-    /// Writes frames until all are or the connection takes no more. Whether it took any.
+    /// Writes buffered frames until done or blocked. Returns whether any bytes were written.
     fn poll_write_out(&mut self, cx: &mut Context<'_>) -> Result<bool, MuxEnd> {
         let mut moved = false;
         while let Some(rest) = self.out.get(self.written..)
@@ -187,14 +189,14 @@ impl<C: Octets> Driver<C> {
         Ok(moved)
     }
 
-    /// Reads once. Whether octets came.
+    /// Reads once. Returns whether any bytes arrived.
     fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
         accept: &mut impl FnMut(Stream),
     ) -> Result<bool, MuxEnd> {
         if self.crowded {
-            // Writing goes on first, and wakes this task.
+            // Writing must progress first, and will wake this task.
             return Ok(false);
         }
         let mut space = [const { MaybeUninit::uninit() }; READ_OCTETS];
@@ -214,6 +216,7 @@ impl<C: Octets> Driver<C> {
             self.crowded = state.is_crowded();
             fed
         });
+        // Call `accept` outside the lock, since it may use or drop the stream.
         for number in std::mem::take(&mut self.opened) {
             accept(Stream::new(Arc::clone(&self.shared), number));
         }
@@ -221,10 +224,10 @@ impl<C: Octets> Driver<C> {
         Ok(true)
     }
 
-    /// Tells the peer that it broke the protocol, if the connection takes that at once.
+    /// Sends a go-away for a protocol error, if that is possible without blocking.
     fn say_go_away(&mut self, cx: &mut Context<'_>) {
         Header::new(Kind::GoAway, Flags::NONE, 0, GO_AWAY_PROTOCOL).write(&mut self.out);
-        // The connection is closed whether or not the peer hears why.
+        // Best effort: the connection is closed either way.
         if self.poll_write_out(cx).is_ok() {
             let _ = Pin::new(&mut self.connection).poll_flush(cx);
         }
@@ -233,7 +236,7 @@ impl<C: Octets> Driver<C> {
 
 #[cfg(test)]
 impl<C> Driver<C> {
-    /// Octets of memory that its buffers take.
+    /// Returns the memory that the buffers use, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.out.capacity() + self.opened.capacity()
     }
@@ -248,7 +251,7 @@ impl<C> Drop for Driver<C> {
 /// Why a driver stops.
 #[derive(derive_more::From)]
 enum StopReason {
-    /// No opener and no stream is left.
+    /// All openers and streams have been dropped.
     Done,
     #[from]
     By(MuxEnd),

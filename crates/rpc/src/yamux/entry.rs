@@ -1,7 +1,7 @@
-//! The state of one stream: its windows, its octets, how far each side has come.
+//! The state of one stream: its windows, its buffers, and the phase of each half.
 //!
-//! **Invariant**: unread octets, octets that the peer may still send, and octets that were read but
-//! not yet allowed again are one window together.
+//! **Invariant**: unread bytes, bytes that the peer may still send, and bytes read but not yet
+//! granted back add up to one window.
 
 use std::io;
 use std::task::{Context, Poll, Waker};
@@ -14,57 +14,56 @@ use super::frame::{Flags, Header, Kind, Violation};
 use super::octets::{Octets, Tally};
 use super::wakes::Wakes;
 
-/// Octets of a stream that wait to be sent; further writes wait.
+/// Maximum unsent bytes per stream. Further writes wait.
 const UNSENT_OCTETS_MAX: usize = 65_536;
-/// Unsent octets of one stream at most, while the streams of the mux have [`UNSENT_OCTETS_MANY`]
-/// unsent together.
+/// Maximum unsent bytes per stream once the whole mux has [`UNSENT_OCTETS_MANY`] unsent.
 const UNSENT_OCTETS_MIN: usize = 4_096;
-/// Octets that wait to be sent on all streams of a mux, from which on each may add few.
+/// Unsent bytes across a mux at which the lower per-stream limit takes effect.
 const UNSENT_OCTETS_MANY: usize = 2 << 20;
-/// Octets of one frame, so that streams take turns.
+/// Maximum payload of a frame, so that streams are interleaved fairly.
 const FRAME_OCTETS_MAX: usize = 16_384;
 
-/// How far the opening of a stream has come.
+/// Progress of a stream's opening handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OpenPhase {
-    /// Ours; the peer has not heard of it.
+    /// We opened the stream and have not sent SYN yet.
     Unsaid,
-    /// The peer's; we owe the answer.
+    /// The peer opened the stream and we have not sent ACK yet.
     Unanswered,
-    /// Both know.
+    /// Both sides know the stream.
     Said,
 }
 
-/// How far our half has come.
+/// The state of our sending half.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SendPhase {
     Open,
-    /// Finished once everything has been sent.
+    /// FIN will be sent after the remaining data.
     Finishing,
     Finished,
 }
 
-/// Whether the stream is void.
+/// Whether the stream has been reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reset {
     No,
-    /// By us; the peer is still to be told.
+    /// Reset locally. RST has not been sent yet.
     Due,
     Done,
 }
 
-/// The next step for a stream that its holder has dropped.
+/// What to do with a stream whose handle was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ReleaseAction {
-    /// Nothing is left to do.
+    /// Remove it. Nothing remains to be sent.
     Gone,
-    /// The peer is to be told that it is void.
+    /// Send RST to the peer.
     Reset,
-    /// We have finished; the peer has not, and may still read.
+    /// Wait for the peer's FIN. We have sent ours, and the peer may still be reading.
     Abandoned,
 }
 
-/// Counts of the octets of all streams of a mux.
+/// Byte counts across all streams of a mux.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tallies {
     /// Unread octets.
@@ -73,31 +72,31 @@ pub(super) struct Tallies {
     pub(super) unsent: Tally,
 }
 
-/// One stream.
+/// The state of one stream.
 #[derive(Debug)]
 pub(super) struct Entry {
     /// Unread octets.
     received: Octets,
     /// Octets to send.
     unsent: Octets,
-    /// Octets that the peer may still send.
+    /// Bytes that the peer may still send.
     credit: u32,
-    /// Octets read that the peer has not been allowed again.
+    /// Bytes read but not yet granted back in a window update.
     consumed: u32,
-    /// Octets that we may still send.
+    /// Bytes that we may still send.
     window: u32,
     reader: Option<Waker>,
     writer: Option<Waker>,
-    /// Tells that the stream is void; made on demand.
+    /// Cancelled when the stream becomes unusable. Created on demand.
     broken: Option<CancellationToken>,
     opening: OpenPhase,
     sending: SendPhase,
     reset: Reset,
-    /// The peer sends no more.
+    /// The peer has sent FIN.
     peer_finished: bool,
-    /// The stream has a holder.
+    /// A handle to the stream still exists.
     pub(super) held: bool,
-    /// It is in the queue of those that have something to send.
+    /// The stream is in the mux's send queue.
     pub(super) queued: bool,
 }
 
@@ -121,12 +120,12 @@ impl Entry {
         }
     }
 
-    /// Whether the stream was dropped, and only waits for the peer to finish.
+    /// Returns whether the handle was dropped and the stream only awaits the peer's FIN.
     pub(super) fn is_abandoned(&self) -> bool {
         !self.held && self.reset == Reset::No
     }
 
-    /// Whether there is a frame to send.
+    /// Returns whether there is a frame to send.
     pub(super) fn has_output(&self) -> bool {
         match self.reset {
             Reset::Due => true,
@@ -140,12 +139,12 @@ impl Entry {
         }
     }
 
-    /// Whether so much was read that the peer is told.
+    /// Returns whether enough has been read to send a window update.
     fn owes_window(&self) -> bool {
         self.held && self.consumed >= WINDOW / 2 && !self.peer_finished
     }
 
-    /// Makes the stream void and frees its octets.
+    /// Resets the stream and frees its buffers.
     fn void(&mut self, reset: Reset, wakes: &mut Wakes) {
         self.reset = reset;
         self.received.clear();
@@ -160,16 +159,17 @@ impl Entry {
     }
 }
 
-/// Frames of the peer.
+/// Handling of the peer's frames.
 impl Entry {
-    /// The peer announces octets. Whether they are to be kept.
+    /// Handles the header of a data frame of `length` bytes. Returns whether to accept the payload.
     ///
     /// # Errors
-    /// More than it may send.
+    /// The frame exceeds the receive window.
     pub(super) fn announce(&mut self, length: u32, wakes: &mut Wakes) -> Result<bool, Violation> {
         if length == 0 || self.reset != Reset::No {
             return Ok(false);
         }
+        // Data after FIN resets only this stream, not the mux.
         if self.peer_finished {
             self.void(Reset::Due, wakes);
             return Ok(false);
@@ -177,14 +177,14 @@ impl Entry {
         let left = self.credit.checked_sub(length);
         self.credit = left.ok_or(Violation("octets beyond the window"))?;
         if !self.held && self.credit == 0 {
-            // There is no reader, so the peer would wait for ever to send more.
+            // With no reader, the window would never reopen and the peer would block forever.
             self.void(Reset::Due, wakes);
         }
         Ok(self.reset == Reset::No)
     }
 
-    /// Keeps octets that were announced, unless all streams together had more than `unread_max`
-    /// unread: then the stream is void. Whether they were not too many.
+    /// Buffers payload bytes. If that would exceed the mux's limit on unread bytes, resets the
+    /// stream instead and returns `false`.
     pub(super) fn deliver(&mut self, octets: &[u8], unread_max: usize, wakes: &mut Wakes) -> bool {
         if !self.held || self.reset != Reset::No {
             return true;
@@ -198,7 +198,7 @@ impl Entry {
         true
     }
 
-    /// The peer allows `delta` octets more.
+    /// Handles a window update of `delta` bytes.
     pub(super) fn grant(&mut self, delta: u32, wakes: &mut Wakes) {
         match self.window.checked_add(delta) {
             Some(window) => self.window = window,
@@ -207,29 +207,29 @@ impl Entry {
         }
     }
 
-    /// The peer has finished. Whether nothing is left of the stream.
+    /// Handles the peer's FIN. Returns whether the stream can be removed.
     pub(super) fn finish_peer(&mut self, wakes: &mut Wakes) -> bool {
         self.peer_finished = true;
         wakes.wake(&mut self.reader);
         !self.held && self.sending == SendPhase::Finished && self.reset != Reset::Due
     }
 
-    /// The peer has reset the stream. Whether nothing is left of it.
+    /// Handles the peer's RST. Returns whether the stream can be removed.
     pub(super) fn reset_by_peer(&mut self, wakes: &mut Wakes) -> bool {
         self.void(Reset::Done, wakes);
         !self.held
     }
 
-    /// The mux has ended. What was received can still be read.
+    /// Handles the closing of the mux. Data already received can still be read.
     pub(super) fn end(&mut self, wakes: &mut Wakes) {
         self.unsent.clear();
         self.wake_all(wakes);
     }
 }
 
-/// Calls of a stream's holder.
+/// Operations of the stream's handle.
 impl Entry {
-    /// Reads into `buf`; waits while there is nothing.
+    /// Reads into `buf`, waiting while no data is available.
     pub(super) fn poll_read(
         &mut self,
         cx: &Context<'_>,
@@ -243,7 +243,7 @@ impl Entry {
             let taken = self
                 .received
                 .take(buf.remaining(), |part| buf.put_slice(part));
-            // One window at most was received since the peer was last allowed more.
+            // At most one window has been received since the last update, so this fits.
             let taken = u32::try_from(taken).unwrap_or(WINDOW);
             self.consumed = self.consumed.saturating_add(taken);
             return Poll::Ready(Ok(()));
@@ -258,7 +258,7 @@ impl Entry {
         Poll::Pending
     }
 
-    /// Takes octets to send; waits while too many have not been sent.
+    /// Buffers bytes for sending, waiting while the buffer is full.
     pub(super) fn poll_write(
         &mut self,
         cx: &Context<'_>,
@@ -269,7 +269,7 @@ impl Entry {
         let unsent_max = if self.unsent.len_of_all() < UNSENT_OCTETS_MANY {
             UNSENT_OCTETS_MAX
         } else {
-            // Some at least, so that each stream goes on when its own octets have left.
+            // Never zero, so that each stream can continue once its own bytes are sent.
             UNSENT_OCTETS_MIN
         };
         let room = unsent_max.saturating_sub(self.unsent.len());
@@ -298,7 +298,7 @@ impl Entry {
         Ok(())
     }
 
-    /// Waits until everything has been given to the connection.
+    /// Waits until all buffered bytes have been handed to the connection.
     pub(super) fn poll_flush(&mut self, cx: &Context<'_>, ended: bool) -> Poll<io::Result<()>> {
         if self.sending == SendPhase::Finished {
             return Poll::Ready(Ok(()));
@@ -313,15 +313,15 @@ impl Entry {
         Poll::Pending
     }
 
-    /// Finishes our half; waits until the peer is being told.
+    /// Closes our half, waiting until FIN has been handed to the connection.
     pub(super) fn poll_shutdown(&mut self, cx: &Context<'_>, ended: bool) -> Poll<io::Result<()>> {
         match self.sending {
             SendPhase::Finished => return Poll::Ready(Ok(())),
             SendPhase::Open => {
                 self.check_writable(ended)?;
                 if self.opening == OpenPhase::Unsaid && self.unsent.is_empty() {
-                    // The peer has not heard of it and need not: servers of the reference do not
-                    // bear streams without octets.
+                    // The peer does not know this stream, and should not: Consul servers mishandle
+                    // streams that carry no data.
                     self.sending = SendPhase::Finished;
                     self.peer_finished = true;
                     return Poll::Ready(Ok(()));
@@ -338,7 +338,7 @@ impl Entry {
         Poll::Pending
     }
 
-    /// Cancelled once the stream is void, its mux has ended, or it is dropped.
+    /// Returns a token that is cancelled when the stream is reset or dropped, or its mux closes.
     pub(super) fn broken(&mut self, ended: bool) -> CancellationToken {
         if ended || self.reset != Reset::No {
             let token = CancellationToken::new();
@@ -348,7 +348,7 @@ impl Entry {
         self.broken.get_or_insert_default().clone()
     }
 
-    /// Releases a stream that its holder has dropped.
+    /// Releases a stream whose handle was dropped.
     pub(super) fn release(&mut self, wakes: &mut Wakes) -> ReleaseAction {
         self.held = false;
         let finished = self.sending == SendPhase::Finished;
@@ -362,7 +362,7 @@ impl Entry {
             return ReleaseAction::Gone;
         }
         if finished && self.credit > 0 {
-            // A reset could overtake the peer's reading of what we have sent last.
+            // A reset could make the peer discard our last data before reading it.
             self.received.clear();
             return ReleaseAction::Abandoned;
         }
@@ -370,16 +370,16 @@ impl Entry {
         ReleaseAction::Reset
     }
 
-    /// Gives up waiting for the peer to finish.
+    /// Stops waiting for the peer's FIN and resets the stream.
     pub(super) fn give_up(&mut self, wakes: &mut Wakes) {
         self.void(Reset::Due, wakes);
     }
 }
 
-/// Frames to send.
+/// Frame output.
 impl Entry {
-    /// Appends the frames that are due to `out`, with at most [`FRAME_OCTETS_MAX`] octets of the
-    /// stream. Whether nothing is left of it.
+    /// Appends pending frames to `out`, with at most [`FRAME_OCTETS_MAX`] bytes of payload. Returns
+    /// whether the stream can be removed.
     pub(super) fn fill(&mut self, stream: u32, out: &mut Vec<u8>, wakes: &mut Wakes) -> bool {
         match self.reset {
             Reset::Due => {
@@ -402,7 +402,7 @@ impl Entry {
         false
     }
 
-    /// Takes the stream, and allows what was read.
+    /// Appends a pending ACK and window update.
     fn fill_window(&mut self, stream: u32, out: &mut Vec<u8>) {
         if self.opening == OpenPhase::Unanswered {
             self.opening = OpenPhase::Said;
@@ -432,7 +432,7 @@ impl Entry {
         wakes.wake(&mut self.writer);
     }
 
-    /// Octets of memory that the stream's own take.
+    /// Returns the memory that the buffers use, in bytes.
     #[cfg(test)]
     pub(super) fn memory(&self) -> usize {
         self.received.capacity() + self.unsent.capacity()

@@ -1,28 +1,28 @@
-//! The header of a frame, 12 octets in network order: version, type, flags, stream, length.
+//! The frame header, 12 bytes in network order: version, type, flags, stream ID, length.
 //!
 //! `state` interprets the fields.
 
-/// Octets of a header.
+/// Size of a header, in bytes.
 pub(super) const HEADER_OCTETS: usize = 12;
 
 /// The only version of the protocol.
 const VERSION: u8 = 0;
 
-/// How the peer broke the protocol. Its mux ends.
+/// A protocol violation by the peer. It closes the mux.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Violation(pub(super) &'static str);
 
-/// The type of a frame, which decides what its length means.
+/// The type of a frame, which determines the meaning of its length field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub(super) enum Kind {
-    /// So many octets of a stream follow.
+    /// A payload of that length follows.
     Data = 0,
-    /// So many octets more may be sent on a stream.
+    /// The stream's window grows by that length.
     WindowUpdate = 1,
-    /// A question whether the peer lives, or the answer; the length is a token to tell them by.
+    /// A ping or its response. The length is a token that pairs them.
     Ping = 2,
-    /// No more streams are taken; the length says why.
+    /// The sender accepts no more streams. The length is a reason code.
     GoAway = 3,
 }
 
@@ -33,16 +33,16 @@ pub(super) struct Flags(u16);
 impl Flags {
     /// No flag.
     pub(super) const NONE: Self = Self(0);
-    /// Opens the stream; in a ping, asks.
+    /// Opens a stream, or marks a ping as a request.
     pub(super) const SYN: Self = Self(1);
-    /// Takes the stream; in a ping, answers.
+    /// Accepts a stream, or marks a ping as a response.
     pub(super) const ACK: Self = Self(2);
-    /// The sender has finished the stream.
+    /// The sender has closed its half of the stream.
     pub(super) const FIN: Self = Self(4);
-    /// The stream is void.
+    /// Resets the stream.
     pub(super) const RST: Self = Self(8);
 
-    /// Whether `flag` is set.
+    /// Returns whether `flag` is set.
     pub(super) fn has(self, flag: Self) -> bool {
         self.0 & flag.0 != 0
     }
@@ -53,9 +53,9 @@ impl Flags {
 pub(super) struct Header {
     pub(super) kind: Kind,
     pub(super) flags: Flags,
-    /// Stream; 0 is the mux.
+    /// The stream ID. 0 denotes the mux itself.
     pub(super) stream: u32,
-    /// By kind: octets, octets, a token, a reason.
+    /// Depending on the type: payload size, window delta, ping token or reason code.
     pub(super) length: u32,
 }
 

@@ -1,15 +1,15 @@
-//! Many streams over one connection: yamux, version 0.
+//! An implementation of yamux, version 0: many streams over one connection.
 //!
-//! `frame` is the header, `receive` takes what comes apart, `state` and `entry` are the protocol of a
-//! mux and of one of its streams, both without I/O. `driver` owns the connection, `shared` is
-//! between it and the [`Stream`]s, which users of a mux hold. Source: `spec.md` of the yamux
-//! protocol, and what agents were seen to do where it leaves a choice.
+//! `frame` defines the header and `receive` parses incoming bytes. `state` and `stream_state`
+//! implement the protocol for a mux and for one stream, without I/O. `driver` owns the connection,
+//! and `shared` connects it to the [`Stream`] handles. Based on the yamux `spec.md`, and on the
+//! observed behaviour of Consul agents where that leaves a choice.
 //!
-//! **Invariant**: a stream holds at most one window of unread octets, and all streams of a mux hold
-//! a bounded number together.
-//! **Invariant**: a stalled stream does not hold up the others.
-//! **Invariant**: every stream that the peer opens is answered at once: agents count those that are
-//! not, and open only so many.
+//! **Invariant**: a stream buffers at most one window of unread bytes, and the total for a mux is
+//! bounded.
+//! **Invariant**: a stalled stream does not block the others.
+//! **Invariant**: every stream that the peer opens is acknowledged or reset immediately, because
+//! agents limit their unacknowledged streams.
 
 mod control;
 mod driver;
@@ -40,48 +40,48 @@ use crate::Octets;
 pub use self::opener::Opener;
 pub use self::stream::Stream;
 
-/// Octets that each side may send on a stream before the other has read some.
+/// The receive window: how many bytes a side may send on a stream before the other reads any.
 pub const WINDOW: u32 = 262_144;
 
-/// Bounds of a mux.
+/// Limits and timeouts of a mux.
 #[derive(Clone, Debug, smart_default::SmartDefault)]
 pub struct Settings {
-    /// Streams that the peer may have open; one more is reset.
+    /// Maximum streams that the peer may have open. Further ones are reset.
     #[default(4_096)]
     pub streams_max: usize,
-    /// Unread octets of all streams together; the stream that exceeds it is reset. Default 64 MiB,
-    /// the windows of 256 streams.
+    /// Maximum unread bytes across all streams. The stream that exceeds it is reset. Default 64
+    /// MiB, the windows of 256 streams.
     #[default(64 << 20)]
     pub unread_octets_max: usize,
-    /// Counts the streams that were reset for that.
+    /// Counts the streams that were reset for exceeding that limit.
     pub overflows: Counter,
-    /// Silence of the peer after which it is pinged. Default 30 s.
+    /// Idle time after which the peer is pinged. Default 30 s.
     #[default(Duration::from_secs(30))]
     pub ping_interval: Duration,
-    /// Longest wait for the answer to a ping, or for any other sign of life, and for the peer to
-    /// take octets; the mux ends then. Default 10 s.
+    /// How long to wait for any data after a ping, or for a blocked write to progress, before
+    /// closing the mux. Default 10 s.
     #[default(Duration::from_secs(10))]
     pub answer_timeout: Duration,
 }
 
 impl Settings {
-    /// The state of a mux within these bounds.
+    /// Applies these limits to `state`.
     fn bound(&self, state: State) -> State {
         state.with_unread_max(self.unread_octets_max, self.overflows.clone())
     }
 }
 
-/// Why a mux ended.
+/// Why a mux closed.
 #[derive(Debug, thiserror::Error, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum MuxEnd {
-    /// The peer closed the connection: how agents end it.
+    /// The peer closed the connection, which is how agents end a session.
     #[error("closed by the peer")]
     Closed,
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     #[error("protocol error: {0}")]
     Protocol(&'static str),
-    /// The peer does not answer any more.
+    /// The peer stopped responding.
     #[error("no answer from the peer within {0:?}")]
     Silent(Duration),
     /// The connection failed.
@@ -90,8 +90,8 @@ pub enum MuxEnd {
     Io(#[from] io::Error),
 }
 
-/// Runs the accepting side of a mux until it ends: gives each stream that the peer opens to
-/// `accept`, which must not block. Dropping the future ends the mux and its streams.
+/// Runs the accepting side of a mux until it closes, passing each stream that the peer opens to
+/// `accept`, which must not block. Dropping the future closes the mux and its streams.
 pub async fn serve(
     connection: impl Octets,
     settings: Settings,

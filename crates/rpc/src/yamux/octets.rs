@@ -1,25 +1,25 @@
-//! Queues of octets that take no memory while they are empty, and a count over many of them.
+//! Byte queues that hold no memory while empty, with a shared count of their total length.
 //!
-//! **Invariant**: the count is that of the octets in all queues that share it, whatever becomes of
-//! them.
+//! **Invariant**: the count always equals the bytes in all the queues that share it, even when a
+//! queue is cleared or dropped.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Octets in all queues that share it. Clones are the same count.
-/// It changes only under the lock of one mux, so relaxed ordering is enough.
+/// The total bytes in a set of queues. Clones share the count. It changes only under the lock of
+/// one mux, so relaxed ordering is enough.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tally(Arc<AtomicUsize>);
 
 impl Tally {
-    /// Octets now.
+    /// Returns the current total.
     pub(super) fn octets(&self) -> usize {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Octets in order. Its bound is its user's.
+/// A FIFO of bytes. Its user enforces any size limit.
 #[derive(Debug)]
 pub(super) struct Octets {
     queue: VecDeque<u8>,
@@ -27,7 +27,7 @@ pub(super) struct Octets {
 }
 
 impl Octets {
-    /// None, to be counted in `tally`.
+    /// Creates an empty queue that adds its length to the given counter.
     pub(super) fn new(tally: Tally) -> Self {
         Self {
             queue: VecDeque::new(),
@@ -35,17 +35,17 @@ impl Octets {
         }
     }
 
-    /// Octets that wait.
+    /// Returns the number of queued bytes.
     pub(super) fn len(&self) -> usize {
         self.queue.len()
     }
 
-    /// Octets that wait here and in all queues of the same tally.
+    /// Returns the bytes in all queues that share this one's counter.
     pub(super) fn len_of_all(&self) -> usize {
         self.tally.octets()
     }
 
-    /// Whether none waits.
+    /// Returns whether the queue is empty.
     pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
@@ -74,13 +74,13 @@ impl Octets {
         taken
     }
 
-    /// Forgets the octets and gives the memory back.
+    /// Discards the bytes and frees the memory.
     pub(super) fn clear(&mut self) {
         self.tally.0.fetch_sub(self.queue.len(), Ordering::Relaxed);
         self.queue = VecDeque::new();
     }
 
-    /// Octets of memory.
+    /// Returns the allocated size, in bytes.
     #[cfg(test)]
     pub(super) fn capacity(&self) -> usize {
         self.queue.capacity()

@@ -11,14 +11,14 @@ use super::state::{Side, State};
 use super::{Settings, Stream};
 use crate::Octets;
 
-/// Opens streams on a mux; clones share it. The mux ends with the last of them and of its
-/// streams.
+/// Opens streams on a mux. Clones share the mux, which closes once all of them and all its streams
+/// are dropped.
 #[derive(Clone, Debug)]
 pub struct Opener {
     held: Arc<OpenerState>,
 }
 
-/// Shared by the clones of an opener; tells the mux when the last one is dropped.
+/// Shared by the clones of an opener. Notifies the mux when the last one is dropped.
 #[derive(Debug)]
 struct OpenerState {
     shared: Arc<Shared>,
@@ -38,19 +38,19 @@ impl Opener {
         }
     }
 
-    /// A new stream. Nothing is sent for it before its first octets are.
+    /// Opens a stream. Nothing is sent until its first bytes are written.
     ///
     /// # Errors
-    /// The mux has ended, the peer takes no more streams, or all numbers were used; another
-    /// mux is needed.
+    /// The mux has closed, the peer accepts no more streams, or stream IDs are exhausted. A new mux
+    /// is needed.
     pub fn open(&self) -> io::Result<Stream> {
         let shared = &self.held.shared;
         let number = shared.with(State::open)?;
         Ok(Stream::new(Arc::clone(shared), number))
     }
 
-    /// Whether no more streams can be opened. Those that are open may still work, unless the
-    /// mux has ended.
+    /// Returns whether no more streams can be opened. Open streams may still work, unless the mux
+    /// has closed.
     pub fn is_closed(&self) -> bool {
         self.held.shared.with(|state| state.is_closed())
     }

@@ -1,20 +1,20 @@
-//! Takes the octets of a connection apart, however they are cut.
+//! Parses incoming bytes into frames, however they are fragmented.
 //!
-//! **Invariant**: nothing is kept but the part of one header; octets of streams go straight to
-//! them, so that a length costs nothing before the octets come.
+//! **Invariant**: only a partial header is buffered here. Payload goes straight to its stream, so
+//! an announced length costs nothing until the bytes arrive.
 
 use super::frame::{HEADER_OCTETS, Header, Violation};
 use super::state::{Body, State};
 
-/// Where in a frame the connection is.
+/// The parser's position within a frame.
 #[derive(Debug)]
 enum Position {
-    /// So many octets of a header were read.
+    /// In a header, of which this many bytes have been read.
     Header(usize),
     Body(Body),
 }
 
-/// Keeps the position within the current frame.
+/// An incremental frame parser.
 #[derive(Debug)]
 pub(super) struct Receiver {
     header: [u8; HEADER_OCTETS],
@@ -22,7 +22,7 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// At the start of a frame.
+    /// Creates a parser at the start of a frame.
     pub(super) fn new() -> Self {
         Self {
             header: [0; HEADER_OCTETS],
@@ -30,10 +30,11 @@ impl Receiver {
         }
     }
 
-    /// Gives the octets that came to `state`. Streams that they open are added to `opened`.
+    /// Parses the received bytes and applies them to `state`. Adds newly opened streams to
+    /// `opened`.
     ///
     /// # Errors
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     pub(super) fn feed(
         &mut self,
         mut octets: &[u8],
@@ -78,6 +79,7 @@ impl Receiver {
         let taken = u32::try_from(octets.len()).unwrap_or(body.left);
         let left = body.left.saturating_sub(taken);
         self.position = if left == 0 {
+            // FIN takes effect only after the frame's whole payload.
             if let (Some(stream), true) = (body.stream, body.last) {
                 state.finish_by_peer(stream);
             }

@@ -1,22 +1,22 @@
 //! The locked state that the driver of a mux shares with its streams.
 //!
-//! **Invariant**: no task is woken, and no foreign code is called, while the state is locked.
+//! **Invariant**: no task is woken and no external code is called while the state is locked.
 
 use std::sync::{Mutex, PoisonError};
 
 use super::state::State;
 
-/// The state of a mux, locked for short.
+/// The state of a mux, behind a lock that is only held briefly.
 #[derive(derive_more::Debug)]
 pub(super) struct Shared(#[debug(skip)] Mutex<State>);
 
 impl Shared {
-    /// A mux in this state.
+    /// Wraps `state`.
     pub(super) fn new(state: State) -> Self {
         Self(Mutex::new(state))
     }
 
-    /// Does `act` with the state, then wakes the tasks concerned.
+    /// Runs `act` on the locked state, then unlocks it and wakes the affected tasks.
     pub(super) fn with<T>(&self, act: impl FnOnce(&mut State) -> T) -> T {
         let (result, wakes) = {
             let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,6 +1,6 @@
-//! One stream of a mux, as its holder sees it.
+//! The handle to one stream of a mux.
 //!
-//! **Invariant**: a stream has no task of its own; what it holds is in the state of its mux.
+//! **Invariant**: a stream has no task of its own. Its buffers live in the state of its mux.
 
 use std::io;
 use std::pin::Pin;
@@ -12,11 +12,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::entry::Entry;
 use super::shared::Shared;
 
-/// One stream. Reading ends with the peer's FIN; shutting down sends one; dropping it before that
-/// resets it.
+/// A yamux stream. Reads return EOF after the peer's FIN. Shutting down sends FIN, and dropping the
+/// stream before that resets it.
 ///
-/// Written octets are sent without a flush; flushing and shutting down wait until the peer's window
-/// has let everything go. One task may read while another one writes.
+/// Written bytes are sent without a flush. Flush and shutdown wait until the peer's window has
+/// admitted all of them. One task may read while another writes.
 #[derive(Debug)]
 pub struct Stream {
     shared: Arc<Shared>,
@@ -24,19 +24,19 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Makes the only handle of the stream with this number.
+    /// Creates the only handle to the stream with this ID.
     pub(super) fn new(shared: Arc<Shared>, number: u32) -> Self {
         Self { shared, number }
     }
 
-    /// Ends when the stream is of no use any more: it was reset or dropped, or its mux has
-    /// ended. Not when the peer has only finished sending. Cancel-safe.
+    /// Resolves when the stream becomes unusable: it was reset or dropped, or its mux closed. The
+    /// peer's FIN alone does not resolve it. Cancel-safe.
     pub fn broken(&self) -> impl Future<Output = ()> + Send + use<> {
         let token = self.shared.with(|state| state.broken(self.number));
         token.cancelled_owned()
     }
 
-    /// Calls `act` with this stream's entry, and with whether the mux has ended.
+    /// Calls `act` with this stream's state and whether the mux has closed.
     fn with<T>(
         &self,
         act: impl FnOnce(&mut Entry, bool) -> Poll<io::Result<T>>,

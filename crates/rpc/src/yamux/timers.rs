@@ -1,4 +1,4 @@
-//! When a mux asks whether its peer lives, and when it has waited long enough.
+//! The keepalive and write timeouts of a mux.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -10,34 +10,34 @@ use herald_base::clock;
 
 use super::Settings;
 
-/// Shortest pause of the timer, so that an interval of zero does not keep a processor busy.
+/// Minimum ping interval, so that an interval of zero does not spin.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// Stands for times that are too far away to count.
+/// Cap on delays, so that adding one to an instant cannot overflow.
 const FAR: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// A timer that has expired.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
-    /// The peer is to be asked.
+    /// It is time to ping the peer.
     Ask,
-    /// The peer has not answered, or not taken any octets, in time.
+    /// A ping or a write timed out.
     Silent,
 }
 
-/// The timers of a mux: one of the runtime's serves them all.
+/// The timers of a mux, multiplexed onto one runtime timer.
 #[derive(Debug)]
 pub(super) struct Timers {
     settings: Settings,
     sleep: Pin<Box<Sleep>>,
     ask: Instant,
-    /// Until when the peer may answer.
+    /// Deadline for the response to a ping.
     answer: Option<Instant>,
-    /// Until when the peer may take octets.
+    /// Deadline for a blocked write to make progress.
     write: Option<Instant>,
 }
 
 impl Timers {
-    /// The first question comes one interval from now.
+    /// Schedules the first ping one interval from now.
     pub(super) fn new(settings: Settings) -> Self {
         let ask = after(clock::now(), settings.ping_interval);
         Self {
@@ -49,26 +49,26 @@ impl Timers {
         }
     }
 
-    /// The connection takes no octets at the moment.
+    /// Records that a write is blocked.
     pub(super) fn stalled(&mut self) {
         if self.write.is_none() {
             self.write = Some(after(clock::now(), self.settings.answer_timeout));
         }
     }
 
-    /// The connection has taken octets.
+    /// Records that a write made progress.
     pub(super) fn moved(&mut self) {
         self.write = None;
     }
 
-    /// Notes octets of the peer. They answer a ping that is under way, or put the next one off.
+    /// Records data from the peer. It answers a ping in flight, or else postpones the next one.
     pub(super) fn heard(&mut self) {
         if self.answer.take().is_none() {
             self.ask = after(clock::now(), self.settings.ping_interval);
         }
     }
 
-    /// Waits for the next thing due. `owes_answer` tells whether a question is still unanswered.
+    /// Polls for the next expired timer. The callback says whether a ping is still unanswered.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -98,7 +98,7 @@ impl Timers {
             }
             return Poll::Ready(Due::Ask);
         }
-        // Only an answer in time was due.
+        // Only the deadline of an answered ping expired. Poll again to re-arm the timer.
         cx.waker().wake_by_ref();
         Poll::Pending
     }

@@ -17,7 +17,7 @@ impl Wakes {
         self.wakers.extend(slot.take());
     }
 
-    /// Cancels the token in `slot`.
+    /// Schedules the token in `slot` for cancellation.
     pub(super) fn cancel(&mut self, slot: &mut Option<CancellationToken>) {
         self.tokens.extend(slot.take());
     }

@@ -1,4 +1,4 @@
-//! Decides what each operation means for the catalog; `edit` carries the changes out.
+//! Validates catalog operations and translates them into calls of `edit`, which makes the changes.
 
 use herald_types::{Check, Index, NodeId, NodeName, Service};
 
@@ -15,13 +15,13 @@ impl From<Refusal> for Stop {
 }
 
 impl Catalog {
-    /// Whether the name of `node` belongs to another machine, which is alive.
+    /// Returns whether the name `node` belongs to another machine that is still alive.
     pub fn is_taken(&self, node: &NodeName, id: Option<NodeId>) -> bool {
         let owner = self.nodes.get(node);
         owner.is_some_and(|owner| validate_owner(owner, node, id, false).is_err())
     }
 
-    /// Applies one operation. Names that `published` has keep their slots.
+    /// Applies one operation. Names that exist in `published` keep their slots.
     pub fn apply(
         &mut self,
         operation: Operation,
@@ -42,7 +42,7 @@ impl Catalog {
                 Some(owner) => Ok(validate_owner(owner, &node, Some(id), false)?),
                 None => Ok(()),
             },
-            // A node may go while a server probes it.
+            // The node may have been removed while a server was probing it.
             Operation::Doubt(node, _) if edit.state.node(&node).is_none() => Ok(()),
             Operation::Doubt(node, doubted) => Ok(edit.doubt_node(&node, doubted)?),
         }
@@ -54,11 +54,12 @@ enum NodePlan {
     Keep,
     Add,
     Replace,
-    /// Another name for the node that has this one now.
+    /// Renames the node that currently has the given name.
     Rename(NodeName),
 }
 
 fn register(edit: &mut Edit<'_>, registration: Registration) -> Result<(), Stop> {
+    // Validate everything before the first edit: a rejected operation must change nothing.
     let plan = plan(edit.state, &registration)?;
     validate_services(edit.state, &plan, &registration)?;
     let Registration {
@@ -73,7 +74,7 @@ fn register(edit: &mut Edit<'_>, registration: Registration) -> Result<(), Stop>
         NodePlan::Add => edit.add_node(node),
         NodePlan::Replace => edit.replace_node(node)?,
         NodePlan::Rename(old) => {
-            // Only a dead node is in the way here.
+            // After validation, only a dead node can still hold the new name.
             if old != name && edit.state.nodes.contains_key(&name) {
                 edit.remove_node(&name)?;
             }
@@ -90,7 +91,8 @@ fn register(edit: &mut Edit<'_>, registration: Registration) -> Result<(), Stop>
     Ok(())
 }
 
-/// Puts an instance, if it is new with those of `checks` that are its own. The checks that are left.
+/// Adds or updates an instance. A new instance is added together with its own checks. Returns the
+/// checks that remain to be added.
 fn put_service(
     edit: &mut Edit<'_>,
     node: &NodeName,
@@ -107,7 +109,7 @@ fn put_service(
     Ok(others)
 }
 
-/// Whether neither the service nor a check is on the node, and each check comes once.
+/// Returns whether the service and all checks are new to the node, and no check ID is repeated.
 fn is_new(state: &Catalog, node: &NodeName, service: &Service, checks: &[Check]) -> bool {
     let Some(host) = state.nodes.get(node) else {
         return false;
@@ -137,8 +139,8 @@ fn plan(state: &Catalog, registration: &Registration) -> Result<NodePlan, Refusa
     })
 }
 
-/// Whether the machine with this id may have the name of `owner`: from itself, from a node that
-/// never had an id (but not by renaming), or from one whose agent is dead.
+/// Checks that the machine with `id` may take the name of `owner`. It may if it is the owner
+/// itself, if the owner has no ID (unless this is a rename), or if the owner's agent is dead.
 fn validate_owner(
     owner: &NodeEntry,
     name: &NodeName,
@@ -156,7 +158,7 @@ fn validate_owner(
     })
 }
 
-/// Whether each check's service is there, or comes with the same registration.
+/// Checks that each check's service already exists or is part of the same registration.
 fn validate_services(
     state: &Catalog,
     plan: &NodePlan,

@@ -1,11 +1,12 @@
-//! A small state made of the rows that a server answered, so that readers need not know where a state
-//! came from.
+//! Builds a small catalog from the rows of a server's response, so that readers need not know where
+//! a catalog came from.
 //!
-//! Owns how rows become entries. A fragment has what the rows say and no more: nodes that are only
-//! mentioned have a name alone, and a check whose service came with no row of its own stands at one
-//! made of what the check says of it. What only lookups of DNS need is not in it.
+//! A fragment contains only what the rows say. A node that is merely mentioned has just a name. A
+//! check whose service has no row of its own is attached to a placeholder instance built from the
+//! check's service fields. The indexes that only DNS needs are omitted.
 //!
-//! **Invariant**: entries are as many as rows; past `WEIGHT_MAX` there is no state.
+//! **Invariant**: the number of entries is proportional to the rows; above `WEIGHT_MAX` no catalog
+//! is built.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,36 +21,36 @@ use super::instance::{CheckEntry, CheckSummary, Instance, distinct};
 use super::keyed::{ByCheckId, ById, ByOwner};
 use super::state::{Catalog, NodeEntry, ServiceEntry, Tables};
 
-/// What all rows of a fragment may weigh together: an entry counts [`ENTRY_WEIGHT`], each of its
-/// tags and pairs 1. Some 400,000 entries, which take a few hundred megabytes.
+/// Maximum total weight of a fragment's rows. An entry weighs [`ENTRY_WEIGHT`], plus 1 for each tag
+/// and key-value pair. This allows about 400,000 entries, or a few hundred megabytes.
 pub const WEIGHT_MAX: usize = 3_200_000;
 /// Weight of a node, a service, an instance or a check.
 pub const ENTRY_WEIGHT: usize = 8;
 
-/// The rows are too many to be kept. Nothing was changed.
+/// The response has too many rows to hold. Nothing was changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("answer has more than {} entries", WEIGHT_MAX / ENTRY_WEIGHT)]
 pub struct FragmentError;
 
-/// When an entry was made and last changed, as the row says.
+/// The create and modify indexes of a row.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamps {
-    /// Index that created it.
+    /// The index that created the entry.
     pub create: Index,
-    /// Index that last changed it.
+    /// The index that last modified the entry.
     pub modify: Index,
 }
 
 /// Name and tags of the service that a check belongs to.
 #[derive(Clone, Debug)]
 pub struct Owner {
-    /// Its name.
+    /// The service name.
     pub name: ServiceName,
-    /// Its tags.
+    /// The service tags.
     pub tags: Vec<Arc<str>>,
 }
 
-/// Rows, as they come.
+/// Collects rows, in any order, into a catalog.
 #[derive(Debug, Default)]
 pub struct Fragment {
     nodes: BTreeMap<NodeName, NodeRow>,
@@ -66,7 +67,8 @@ struct NodeRow {
 }
 
 impl Fragment {
-    /// Makes one whose nodes and instances get their WAN addresses, if it `translates`.
+    /// Creates an empty fragment, optionally translating the addresses of nodes and instances to
+    /// their WAN addresses.
     pub fn translating(translates: bool) -> Self {
         Self {
             translates,
@@ -74,10 +76,10 @@ impl Fragment {
         }
     }
 
-    /// Takes a node. Of several rows about one the newest counts.
+    /// Adds a node. If several rows describe the same node, the newest wins.
     ///
     /// # Errors
-    /// [`FragmentError`], as all of these.
+    /// [`FragmentError`] if the fragment grows too large.
     pub fn put_node(&mut self, mut node: Node, stamps: Stamps) -> Result<(), FragmentError> {
         self.weigh(ENTRY_WEIGHT + node.meta.iter().count() + node.tagged_addresses.len())?;
         if self.translates {
@@ -91,12 +93,12 @@ impl Fragment {
         Ok(())
     }
 
-    /// Says that a node is doubted.
+    /// Marks a node as unreachable.
     pub fn doubt(&mut self, node: &NodeName) {
         self.nodes.entry(node.clone()).or_default().doubted = true;
     }
 
-    /// Takes an instance on a node.
+    /// Adds an instance to a node.
     ///
     /// # Errors
     /// [`FragmentError`].
@@ -115,7 +117,7 @@ impl Fragment {
         Ok(())
     }
 
-    /// Takes a check on a node, and what its row says of its service.
+    /// Adds a check to a node, with the service fields of its row.
     ///
     /// # Errors
     /// [`FragmentError`].
@@ -138,7 +140,7 @@ impl Fragment {
                     (service, Stamps::default())
                 });
             }
-            // A check whose service no row names stands with the node.
+            // A check whose service appears in no row becomes a node check.
             (Some(id), None) if !row.instances.contains_key(id) => check.service_id = None,
             _ => {}
         }
@@ -152,14 +154,15 @@ impl Fragment {
         Ok(())
     }
 
-    /// The state in which all of it stands, at the index of the answer.
+    /// Builds the catalog, at the index of the response.
     pub fn finish(self, index: Index) -> Catalog {
         let mut state = Catalog {
             tables: Tables {
                 nodes: index,
                 services: index,
                 checks: index,
-                // Rows do not tell how often instances changed, but the index moves with them.
+                // Rows do not say how often instances changed, but the index advances whenever they
+                // do.
                 instance_changes: index.0,
                 ..Tables::default()
             },
@@ -181,7 +184,7 @@ impl Fragment {
 }
 
 impl NodeRow {
-    /// Adds the node and all on it to a state that does not have it.
+    /// Adds the node, its instances and its checks to a catalog that does not contain it yet.
     fn enter(self, name: NodeName, index: Index, state: &mut Catalog) {
         let mentioned = |name| (Node::new(name, Address::None), Stamps::default());
         let (node, stamps) = self.node.unwrap_or_else(|| mentioned(name));

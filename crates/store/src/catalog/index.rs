@@ -1,17 +1,17 @@
-//! The read side of DNS: one slot per service and node, each holding an immutable view whose parts
+//! The DNS read index: one slot per service and node, each holding an immutable view whose parts
 //! are ready to be copied into an answer.
 //!
-//! A DNS worker keeps the `Arc<Slot>`s it has met, so that in the steady state a query takes no
-//! lock: one atomic load. A slot whose view is gone was unlinked: drop it and look the name up
+//! A DNS worker caches the `Arc<Slot>`s that it has looked up, so in the steady state a query takes
+//! one atomic load and no lock. An empty slot has been unlinked: drop it and look the name up
 //! again.
 //!
-//! Owns the slots and the maps that lead to them; `publish` alone fills them.
+//! This module owns the slots and the maps that lead to them. Only `publish` fills them.
 //!
 //! **Invariant**: a slot is never replaced while linked. Removal first empties the slot, then
 //! unlinks it; a name that comes back gets a new slot.
-//! **Invariant**: the slot that a name is linked to is also the one in its entry of the published
-//! [`Catalog`], so that a lookup which finds a shard of a map locked goes through the state instead
-//! of waiting for the writer.
+//!
+//! **Invariant**: a name's linked slot is also stored in its entry of the published [`Catalog`]. A
+//! lookup that finds a map shard locked goes through the catalog instead of waiting for the writer.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -43,11 +43,11 @@ pub struct DnsIndex {
     pub(super) services: Links<ServiceView>,
     pub(super) nodes: Links<NodeView>,
     pub(super) state: ArcSwap<Catalog>,
-    /// The owners of addresses on a client agent, whose partial state may lack the true owner.
+    /// Address owners on a client agent, whose partial catalog may not contain the true owner.
     owners: Option<ArcSwap<Owners>>,
 }
 
-/// Addresses whose owner a server has named.
+/// Addresses whose owner a server has reported.
 type Owners = OrdMap<IpAddr, Arc<Owner>>;
 
 #[derive(Debug)]
@@ -57,8 +57,8 @@ struct Owner {
 }
 
 impl DnsIndex {
-    /// The slot of a service by its name in ASCII lower case. May fall back to a slow path where a
-    /// shard is being written; never blocks.
+    /// Returns the slot of a service, given its name in ASCII lower case. Never blocks: if the
+    /// shard is being written, it falls back to a slower lookup in the catalog.
     pub fn service(&self, folded: &[u8]) -> Option<Arc<Slot<ServiceView>>> {
         self.services.get(folded, || {
             let name = parse::<ServiceName>(folded)?;
@@ -67,7 +67,7 @@ impl DnsIndex {
         })
     }
 
-    /// The slot of a node by its whole name (with dots) in ASCII lower case.
+    /// Returns the slot of a node, given its full name (with dots) in ASCII lower case.
     pub fn node(&self, folded: &[u8]) -> Option<Arc<Slot<NodeView>>> {
         self.nodes.get(folded, || {
             let name = parse::<NodeName>(folded)?;
@@ -76,7 +76,8 @@ impl DnsIndex {
         })
     }
 
-    /// Whether some node's name ends in `.` + `folded`: an empty non-terminal of `node.<domain>`.
+    /// Returns whether some node name ends in a dot followed by the given lowercase suffix, which
+    /// makes the suffix an empty non-terminal of `node.<domain>`.
     pub fn is_node_suffix(&self, folded: &[u8]) -> bool {
         with_reversed_end(folded, |end| {
             let state = self.state.load();
@@ -85,13 +86,13 @@ impl DnsIndex {
         })
     }
 
-    /// Whether any instance of any service has this tag (ASCII lower case).
+    /// Returns whether any instance of any service has this tag (ASCII lower case).
     pub fn is_tag(&self, folded: &[u8]) -> bool {
         let tag = std::str::from_utf8(folded).ok();
         tag.is_some_and(|tag| self.state.load().tags.held(tag).is_some())
     }
 
-    /// Finds the owner of an address, as far as it is known here. Does not allocate.
+    /// Returns the owner of an address, if it is known locally. Does not allocate.
     pub fn owner_of(&self, ip: IpAddr) -> Option<AddressOwner> {
         let Some(owners) = &self.owners else {
             return self.state.load().owner_of(ip);
@@ -102,15 +103,15 @@ impl DnsIndex {
         Some(known.owner.clone())
     }
 
-    /// Whether the owner of an address was looked up since the last call, in a catalog that is not
-    /// whole.
+    /// Returns whether the owner of an address was looked up since the last call. Only applies to a
+    /// partial catalog.
     pub fn take_owner_used(&self, ip: IpAddr) -> bool {
         let known = self.owners.as_ref();
         let known = known.and_then(|owners| owners.load().get(&ip).cloned());
         known.is_some_and(|known| known.used.swap(false, Ordering::Relaxed))
     }
 
-    /// An index over some of what exists.
+    /// Creates the index of a partial catalog.
     pub(super) fn partial() -> Self {
         Self {
             owners: Some(ArcSwap::default()),
@@ -122,7 +123,7 @@ impl DnsIndex {
         self.owners.is_none()
     }
 
-    /// Sets or forgets the owner of an address. Only the one writer does this.
+    /// Sets or clears the owner of an address. Only the single writer calls this.
     pub(super) fn set_owner(&self, ip: IpAddr, owner: Option<AddressOwner>) {
         let Some(owners) = &self.owners else { return };
         let mut next = Owners::clone(&owners.load());
@@ -137,7 +138,7 @@ impl DnsIndex {
         owners.store(Arc::new(next));
     }
 
-    /// The newest whole state, for reverse lookups and other rare questions. Lock-free.
+    /// Returns the latest catalog, for reverse lookups and other rare queries. Lock-free.
     pub fn state(&self) -> Guard<Arc<Catalog>> {
         self.state.load()
     }
@@ -152,7 +153,7 @@ fn parse<N: FromStr>(folded: &[u8]) -> Option<N> {
 pub(super) struct Links<V>(DashMap<Box<[u8]>, Arc<Slot<V>>>);
 
 impl<V> Links<V> {
-    /// The linked slot; through `locked` where the writer holds the shard.
+    /// Returns the linked slot, using the fallback if the writer holds the shard's lock.
     fn get(
         &self,
         folded: &[u8],
@@ -161,8 +162,8 @@ impl<V> Links<V> {
         match self.0.try_get(folded) {
             TryResult::Present(slot) => Some(Arc::clone(&slot)),
             TryResult::Absent => None,
-            // The state may be older than the slots, by no more than the batch that is being
-            // published: a slot that is empty already belongs to a name that is gone.
+            // The catalog can lag the slots by the batch being published, so a slot that is already
+            // empty belongs to a removed name.
             TryResult::Locked => locked().filter(|slot| slot.load().is_some()),
         }
     }
@@ -172,7 +173,7 @@ impl<V> Links<V> {
         self.0.insert(folded, slot);
     }
 
-    /// Unlinks a slot that is empty already.
+    /// Unlinks a slot that is already empty.
     pub(super) fn unlink(&self, folded: &[u8]) {
         self.0.remove(folded);
     }
@@ -182,7 +183,7 @@ impl<V> Links<V> {
         self.0.len()
     }
 
-    /// Holds the shard of a linked name, as the writer does while it links.
+    /// Locks the shard of a linked name, as the writer does while linking.
     #[cfg(test)]
     pub(super) fn hold(&self, folded: &[u8]) -> impl Sized {
         self.0.get_mut(folded).unwrap()

@@ -1,9 +1,9 @@
-//! Puts a whole state in the place of the one that readers see, as after a snapshot.
+//! Replaces the published catalog as a whole, as when a snapshot is installed.
 //!
-//! Owns the difference of two states that know nothing of each other; `publish` shows it. What is
-//! the same in both keeps its view, so that no more is made anew than differs.
+//! This module computes the difference between two unrelated catalogs, which `publish` then
+//! applies. Unchanged entries keep their views, so only what differs is rebuilt.
 //!
-//! **Invariant**: a name that both states have keeps its slot, so that a linked slot is never
+//! **Invariant**: a name that is in both catalogs keeps its slot, so a linked slot is never
 //! replaced.
 
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use super::instance::{CheckSummary, Instance, is_same_service};
 use super::pace::Pace;
 use super::state::{Catalog, NodeEntry};
 
-/// Makes `new` the successor of `old`, which is published: with its slots, and its views where they
-/// would be the same. What DNS may see differently.
+/// Prepares `new` to replace the published catalog `old`, reusing its slots and its unchanged
+/// views. Returns the changes that DNS may see.
 pub(crate) fn succeed(old: &Catalog, new: &mut Catalog) -> Changes {
     let mut changes = Changes::default();
     keep_services(old, new, &mut changes);
@@ -27,7 +27,7 @@ pub(crate) fn succeed(old: &Catalog, new: &mut Catalog) -> Changes {
         for instance in differing(after, before).chain(differing(before, after)) {
             let name = &instance.service.name;
             let owners = changes.marks.instances.entry(name.clone()).or_default();
-            // A service that only one of the states has comes or goes whole.
+            // A service that is in only one of the catalogs is added or removed as a whole.
             if old.services.contains_key(name) && new.services.contains_key(name) {
                 owners.insert((instance.node.clone(), instance.service.id.clone()));
             }
@@ -74,7 +74,8 @@ fn keep_nodes(old: &Catalog, new: &mut Catalog, changes: &mut Changes) {
     }
 }
 
-/// Lists the instances of `node` that DNS sees differently, or not at all, on its `other` version.
+/// Returns the instances of `node` that are missing from its `other` version, or that look
+/// different to DNS there.
 fn differing<'a>(
     node: Option<&'a Arc<NodeEntry>>,
     other: Option<&'a Arc<NodeEntry>>,

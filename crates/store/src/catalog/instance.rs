@@ -1,4 +1,4 @@
-//! Service instances and checks, as the catalog holds them.
+//! Service instances and checks as stored in the catalog.
 
 use std::sync::Arc;
 
@@ -7,20 +7,21 @@ use herald_types::{Check, Index, NodeName, Service, Status, Timestamp};
 /// A service instance with its checks.
 #[derive(Clone, Debug)]
 pub struct Instance {
-    /// Name of its node.
+    /// The name of its node.
     pub node: NodeName,
     /// The registration.
     pub service: Arc<Service>,
-    /// Its own checks, by id. (Those of the node are at the [`super::NodeEntry`].)
+    /// The instance's own checks, sorted by ID. Node checks are in the [`super::NodeEntry`].
     pub checks: Box<[Arc<CheckEntry>]>,
-    /// Index that created it.
+    /// The index that created the instance.
     pub create_index: Index,
-    /// Index that last changed the registration (not its checks).
+    /// The index that last changed the registration, not counting its checks.
     pub modify_index: Index,
 }
 
 impl Instance {
-    /// Whether another registration says the same to the letter, with the same checks.
+    /// Returns whether both instances have identical registrations and checks, including letter
+    /// case.
     pub fn is_same(&self, other: &Self) -> bool {
         let mut checks = self.checks.iter().zip(&other.checks);
         is_same_service(&self.service, &other.service)
@@ -34,16 +35,17 @@ impl Instance {
 pub struct CheckEntry {
     /// The check.
     pub check: Check,
-    /// Index that created it.
+    /// The index that created the check.
     pub create_index: Index,
-    /// Index that last changed it.
+    /// The index that last changed the check.
     pub modify_index: Index,
-    /// When it got its status; unknown if that was before the history began.
+    /// When the check entered its current status; unknown if that predates the history.
     pub since: Timestamp,
 }
 
 impl CheckEntry {
-    /// Picks the worst check that does not pass. Of equally bad ones, a dead agent and a maintenance go first.
+    /// Returns the worst check that is not passing. Among equally bad ones, `serfHealth` and
+    /// maintenance checks take precedence.
     pub(super) fn worst<'a>(checks: impl IntoIterator<Item = &'a Arc<Self>>) -> Option<&'a Self> {
         let checks = checks.into_iter().map(AsRef::as_ref);
         let failing = checks.filter(|entry| entry.check.status != Status::Passing);
@@ -61,13 +63,13 @@ pub(super) struct CheckSummary {
 }
 
 impl CheckSummary {
-    /// Nothing is wrong.
+    /// The summary of checks that are all passing.
     pub(super) const GOOD: Self = Self {
         worst: Status::Passing,
         maintenance: false,
     };
 
-    /// What `checks` say together.
+    /// Combines the statuses of `checks`.
     pub(super) fn of<'a>(checks: impl IntoIterator<Item = &'a Arc<CheckEntry>>) -> Self {
         let standings = checks.into_iter().map(|entry| {
             let worst = entry.check.status;
@@ -85,12 +87,12 @@ impl CheckSummary {
     }
 }
 
-/// Equal to the letter: names and ids also compare by their spelling here.
+/// Returns whether two services are equal, comparing names and IDs case-sensitively.
 pub(super) fn is_same_service(left: &Service, right: &Service) -> bool {
     left.id.same_spelling(&right.id) && left.name.same_spelling(&right.name) && left == right
 }
 
-/// Equal to the letter: the id of the service also compares by its spelling here.
+/// Returns whether two checks are equal, comparing the service ID case-sensitively.
 pub(super) fn is_same_check(left: &Check, right: &Check) -> bool {
     let same_service = match (&left.service_id, &right.service_id) {
         (Some(left), Some(right)) => left.same_spelling(right),
@@ -99,7 +101,7 @@ pub(super) fn is_same_check(left: &Check, right: &Check) -> bool {
     same_service && left == right
 }
 
-/// Each tag once. Sorted, since a registration may bring very many.
+/// Returns the distinct tags. Deduplicates by sorting, since a registration may have very many.
 pub(super) fn distinct(tags: &[Arc<str>]) -> Vec<&Arc<str>> {
     let mut distinct: Vec<&Arc<str>> = tags.iter().collect();
     distinct.sort_unstable();

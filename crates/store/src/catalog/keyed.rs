@@ -1,7 +1,7 @@
-//! Ordered persistent collections whose elements carry their own key, so that no key is kept twice.
+//! Persistent ordered collections whose elements contain their own key, so that no key is stored
+//! twice.
 //!
-//! Owns the orders in which instances, checks and addresses are kept; what the elements mean is
-//! `state`'s business.
+//! This module defines how instances, checks and addresses are ordered.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -17,15 +17,15 @@ use herald_types::{CheckId, ServiceId};
 
 use super::instance::{CheckEntry, Instance};
 
-/// An instance in the order of its id: the order within a node.
+/// An instance ordered by ID, as within a node.
 #[derive(Clone, Debug)]
 pub(super) struct ById(pub(super) Arc<Instance>);
 
-/// An instance in the order of its node and id: the order within a service.
+/// An instance ordered by node and then ID, as within a service.
 #[derive(Clone, Debug)]
 pub(super) struct ByOwner(pub(super) Arc<Instance>);
 
-/// A check in the order of its id.
+/// A check ordered by ID.
 #[derive(Clone, Debug)]
 pub(super) struct ByCheckId(pub(super) Arc<CheckEntry>);
 
@@ -70,7 +70,7 @@ impl Borrow<CheckId> for ByCheckId {
     }
 }
 
-/// An owner of an IP address; in order of address, then owner.
+/// An IP address and its owner, ordered by address and then by owner.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AddressEntry<T> {
     ip: [u8; 16],
@@ -78,19 +78,19 @@ pub(super) struct AddressEntry<T> {
 }
 
 impl<T> AddressEntry<T> {
-    /// `owner` has `ip`.
+    /// Creates an entry that assigns `ip` to `owner`.
     pub(super) fn new(ip: IpAddr, owner: T) -> Self {
         let owner = Some(owner);
         Self { owner, ..first(ip) }
     }
 
-    /// The owner, if this entry is one of `ip`.
+    /// Returns the owner if this entry is for `ip`.
     pub(super) fn owner_of(&self, ip: IpAddr) -> Option<&T> {
         self.owner.as_ref().filter(|_| self.ip == octets(ip))
     }
 }
 
-/// Stands before all owners of `ip`.
+/// Returns an entry that sorts before all owners of `ip`.
 pub(super) fn first<T>(ip: IpAddr) -> AddressEntry<T> {
     AddressEntry {
         ip: octets(ip),
@@ -106,10 +106,11 @@ fn octets(ip: IpAddr) -> [u8; 16] {
     ip.octets()
 }
 
-/// Gives sorted elements in the order in which they fill an ordered collection best.
+/// Reorders sorted elements so that inserting them packs a B-tree densely.
 ///
-/// Filled from the first to the last, its leaves would be left half empty, as each splits where it is
-/// full and nothing comes to its first half again. So every third element waits for a second round.
+/// Inserting in ascending order leaves every leaf half empty: a full leaf splits, and its first
+/// half never receives another element. Every third element is therefore held back for a second
+/// pass.
 pub(super) fn in_rounds<T>(sorted: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
     let (mut sorted, mut second) = (sorted.into_iter().enumerate(), VecDeque::new());
     std::iter::from_fn(move || {
@@ -123,31 +124,33 @@ pub(super) fn in_rounds<T>(sorted: impl IntoIterator<Item = T>) -> impl Iterator
     })
 }
 
-/// A multiset: how often each key is held. Keys that are held no more are gone.
+/// A multiset that counts the occurrences of each key. A key is removed when its count reaches
+/// zero.
 #[derive(Clone, Debug, SmartDefault)]
 pub(super) struct Multiset<K: Ord>(OrdMap<K, u32>);
 
 impl<K: Ord + Clone> Multiset<K> {
-    /// Holds `key` once more. Whether it is new.
+    /// Adds one occurrence of `key`. Returns whether the key is new.
     pub(super) fn add(&mut self, key: K) -> bool {
         self.add_times(key, 1)
     }
 
-    /// Holds `key` so many times more, at least once. Whether it is new.
+    /// Adds `times` occurrences of `key`, which must be at least one. Returns whether the key is
+    /// new.
     pub(super) fn add_times(&mut self, key: K, times: u32) -> bool {
         let count = self.0.entry(key).or_insert(0);
         *count += times;
         *count == times
     }
 
-    /// Holds each of `keys`, which are in order, once for each time that it comes.
+    /// Builds a multiset from sorted keys, which may repeat.
     pub(super) fn of_sorted(keys: Vec<K>) -> Self {
         let distinct = keys.into_iter().dedup_with_count();
         let distinct = distinct.map(|(times, key)| (key, u32::try_from(times).unwrap_or(u32::MAX)));
         Self(in_rounds(distinct).collect())
     }
 
-    /// Holds `key` once less. Whether it is gone now.
+    /// Removes one occurrence of `key`. Returns whether it was the last.
     pub(super) fn remove(&mut self, key: &K) -> bool {
         match self.0.get_mut(key) {
             Some(count) if *count > 1 => *count -= 1,
@@ -160,7 +163,7 @@ impl<K: Ord + Clone> Multiset<K> {
         false
     }
 
-    /// The key that equals `key`, as it is held.
+    /// Returns the stored key that equals `key`.
     pub(super) fn held<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&K>
     where
         K: Borrow<Q>,
@@ -168,12 +171,12 @@ impl<K: Ord + Clone> Multiset<K> {
         self.0.get_key_value(key).map(|(key, _)| key)
     }
 
-    /// Different keys, in order.
+    /// Iterates over the distinct keys in order.
     pub(super) fn keys(&self) -> impl Iterator<Item = &K> {
         self.0.keys()
     }
 
-    /// The first key at or after `key`.
+    /// Returns the first key at or after `key`.
     pub(super) fn at_or_after(&self, key: &K) -> Option<&K> {
         self.0.get_next(key).map(|(key, _)| key)
     }

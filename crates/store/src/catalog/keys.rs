@@ -1,8 +1,8 @@
-//! The parts of the catalog that long polls watch.
+//! The parts of the catalog that blocking queries watch.
 
 use herald_types::{NodeName, ServiceName};
 
-/// The part of the catalog that a long poll sees, and whose changes wake it. Each key has an index:
+/// The part of the catalog that a blocking query watches. Each key has an index:
 /// [`Catalog::index_of`](super::Catalog::index_of).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum WatchKey {
@@ -20,7 +20,7 @@ pub enum WatchKey {
     ServiceInstances(ServiceName),
     /// The checks of one service's instances (`health/checks`).
     ServiceChecks(ServiceName),
-    /// The instances of one service with everything that decides their health: their checks, their
+    /// The instances of one service and everything that affects their health: their checks, their
     /// nodes and the nodes' checks (`health/service`).
     ServiceHealth(ServiceName),
 }

@@ -1,4 +1,4 @@
-//! The operations of the catalog, their stored form, and the reasons to refuse one.
+//! Catalog operations, their stored encoding, and the errors with which they are rejected.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,23 +6,23 @@ use herald_types::{Check, CheckId, Node, NodeId, NodeName, Service, ServiceId};
 
 use crate::stored::{Decoder, Encoder, Record, Stored, StoredError};
 
-/// One change.
+/// A change to the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Adds or replaces a node, and with it a service and checks.
+    /// Adds or replaces a node, optionally with a service and checks.
     Register(Box<Registration>),
-    /// Removes a node, a service or a check; what does not exist is no error.
+    /// Removes a node, a service or a check. Removing a missing entry is not an error.
     Deregister(Deregistration),
-    /// Refuses the command if another machine that is alive has the node's name. Changes nothing:
-    /// an agent puts it before its other operations, which say nothing of its machine.
+    /// Rejects the command if another live machine has the node's name, and changes nothing
+    /// otherwise. An agent puts this before operations that do not carry its node ID.
     Own(NodeName, NodeId),
-    /// Says whether a node is doubted: its agent is unreachable, though gossip has not declared it
-    /// dead. A node that is not stored is skipped.
+    /// Sets or clears a node's unreachable mark, which means that its agent cannot be reached
+    /// although gossip has not declared it dead. An unknown node is ignored.
     Doubt(NodeName, bool),
 }
 
 impl Operation {
-    /// Number of the kind. Kinds are counted up from 1, and no number is used again.
+    /// Returns the operation's kind. Kinds count up from 1 and are never reused.
     pub fn kind(&self) -> u16 {
         match self {
             Self::Register(registration) if registration.has_rest() => Self::WITH_REST,
@@ -33,20 +33,21 @@ impl Operation {
         }
     }
 
-    /// Kind of a registration with a [`Rest`](herald_types::Rest), which releases before it cannot
-    /// read.
+    /// The kind of a registration with a [`Rest`](crate::types::Rest), which earlier releases
+    /// cannot read.
     const WITH_REST: u16 = 4;
     const OWN: u16 = 5;
     const DOUBT: u16 = 6;
     /// All kinds.
     pub(crate) const KINDS: [u16; 5] = [1, 2, Self::WITH_REST, Self::OWN, Self::DOUBT];
 
-    /// Whether it is left out whole where the newest kind that all servers know is `newest`.
+    /// Returns whether the whole operation must be omitted for servers that only know kinds up to
+    /// `max_kind`.
     pub fn is_beyond(&self, newest: u16) -> bool {
         matches!(self, Self::Own(..) | Self::Doubt(..)) && newest < self.kind()
     }
 
-    /// Leaves out what servers cannot read whose newest kind is `newest`.
+    /// Strips the fields that servers cannot read if they only know kinds up to `max_kind`.
     pub fn reduce_to(&mut self, newest: u16) {
         if let Self::Register(registration) = self
             && newest < Self::WITH_REST
@@ -59,12 +60,12 @@ impl Operation {
 /// Adds or replaces entries of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
-    /// The node; replaces the stored one whole, unless `skip_node_update`. A known id under another
-    /// name renames the node.
+    /// The node. Replaces the stored node entirely, unless `skip_node_update` is set. A known ID
+    /// with a different name renames the node.
     pub node: Node,
-    /// Leaves a stored node as it is. A node that is not stored yet is created all the same.
+    /// Leaves an existing node unchanged. A missing node is still created.
     pub skip_node_update: bool,
-    /// A service instance on that node; replaces the stored one with the same id. Its checks stay.
+    /// A service instance on that node. Replaces the instance with the same ID, keeping its checks.
     pub service: Option<Service>,
     /// Checks on that node; each replaces the stored one with the same id.
     pub checks: Vec<Check>,
@@ -93,7 +94,7 @@ impl Registration {
     }
 }
 
-/// Removes entries; removing what is not there changes nothing.
+/// Removes catalog entries. Removing a missing entry changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deregistration {
     /// A node with everything on it.
@@ -105,14 +106,14 @@ pub enum Deregistration {
 }
 
 impl Deregistration {
-    /// Gives the node that has the entry.
+    /// Returns the node that the entry belongs to.
     pub fn node(&self) -> &NodeName {
         let (Self::Node(node) | Self::Service(node, _) | Self::Check(node, _)) = self;
         node
     }
 }
 
-/// The reason why the catalog refuses a command. The texts are those of the reference.
+/// Why the catalog rejected a command. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// A check names a service that its node does not have.
@@ -121,17 +122,17 @@ pub enum Refusal {
         /// The check's node.
         node: String,
     },
-    /// Another node that is alive already has this name with another id.
+    /// Another live node with a different ID already has this name.
     #[error("failed inserting node: node name {name:?} is reserved by node {owner} with that name")]
     NodeNameTaken {
-        /// Name asked for.
+        /// The requested name.
         name: String,
-        /// Id of the node that has it.
+        /// The ID of the node that holds the name.
         owner: String,
     },
 }
 
-/// The stored form, which is for ever: see the invariants of [`crate::stored`].
+/// The stored encoding, which must never change: see the invariants of [`crate::store::stored`].
 impl Operation {
     pub(crate) fn put_fields(&self, fields: &mut Record<'_>) {
         match self {

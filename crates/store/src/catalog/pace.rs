@@ -1,15 +1,15 @@
-//! Keeps the writer from holding a core for long: a node that fails changes all of its services at
-//! once, and where every core is taken, DNS workers shall not wait until the last one is done.
+//! Keeps the writer from occupying a core for long. A failing node changes all of its services at
+//! once, and on a busy machine DNS workers should not have to wait for that to finish.
 
-/// Steps, each of a few microseconds, between two offers of the core.
+/// The number of steps, of a few microseconds each, between two yields.
 const STEPS: usize = 16;
 
-/// Counts the steps of a loop whose length others decide.
+/// Yields the CPU periodically in a loop whose length depends on the input.
 #[derive(Debug, Default)]
 pub(super) struct Pace(usize);
 
 impl Pace {
-    /// Notes one step, and now and then lets others have the core.
+    /// Counts one step, and periodically yields to other threads.
     pub(super) fn step(&mut self) {
         self.0 += 1;
         if self.0.is_multiple_of(STEPS) {

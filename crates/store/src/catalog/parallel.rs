@@ -1,15 +1,15 @@
-//! Maps many entries on all cores: for a start, while nothing else goes on.
+//! A parallel map over all cores, meant for startup, when nothing else is running.
 //!
-//! Results come in the order of the entries, so nothing depends on the cores.
+//! Results keep the order of the input, so they do not depend on the number of cores.
 
 use std::num::NonZero;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::{self, Builder};
 
-/// Entries that a thread takes at a time: few enough that none is left waiting long for another.
+/// Entries that a thread claims at a time; small, so that no thread waits long for another.
 const PORTION: usize = 64;
 
-/// What `each` makes of all `entries`, in their order.
+/// Applies `each` to all `entries` and returns the results in order.
 pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync) -> Vec<R> {
     let next = AtomicUsize::new(0);
     let work = || {
@@ -27,7 +27,7 @@ pub(super) fn map<T: Sync, R: Send>(entries: &[T], each: impl Fn(&T) -> R + Sync
     let helpers = cores.min(entries.len().div_ceil(PORTION)).saturating_sub(1);
     let mut portions = thread::scope(|scope| {
         let spawn = |_| Builder::new().spawn_scoped(scope, work);
-        // Where the system refuses a thread, the others do its work.
+        // If a thread cannot be spawned, the others do its share.
         let running: Vec<_> = (0..helpers).map_while(|n| spawn(n).ok()).collect();
         let mut portions = work();
         for helper in running {

@@ -1,8 +1,9 @@
-//! Turns what a batch has changed into new views, and publishes them in the slots of `index`.
+//! Builds new views for what a batch changed, and publishes them in the slots of `index`.
 //!
-//! **Invariant**: only [`DnsIndex::commit`] stores into slots and links them, so that the view in a slot is
-//! always that of the published state.
-//! **Invariant**: at most one new view for each slot and batch.
+//! **Invariant**: only [`DnsIndex::commit`] writes and links slots, so a slot's view always matches
+//! the published state.
+//!
+//! **Invariant**: a batch builds at most one new view per slot.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use super::state::{Catalog, NodeEntry, ServiceEntry, eligibility};
 use super::view::{Eligibility, NodeView};
 
 impl DnsIndex {
-    /// Publishes the views of `new` that differ from those of `old`; after an error, none.
+    /// Publishes the views of `new` that differ from those of `old`. On error, nothing is
+    /// published.
     pub(crate) fn follow(
         &self,
         old: &Catalog,
@@ -43,7 +45,8 @@ impl DnsIndex {
     /// Publishes all views of `catalog` in an empty index.
     pub(crate) fn fill(&self, catalog: &Arc<Catalog>) {
         let nodes = catalog.nodes().map(|entry| link_node(entry)).collect();
-        // Each instance asks for its node: a hash takes less than comparing names on the way down a tree.
+        // Every instance looks up its node, and hashing is cheaper than comparing names down a
+        // tree.
         let hosts = catalog.nodes().map(|entry| (&entry.node.name, entry));
         let hosts: HashMap<_, _> = hosts.collect();
         let services: Vec<_> = catalog.services().collect();
@@ -53,7 +56,8 @@ impl DnsIndex {
         self.commit(nodes, services, catalog);
     }
 
-    /// Publishes each slot's view before its link, and empties each slot before it is unlinked.
+    /// Applies the updates. A slot is filled before it is linked, and emptied before it is
+    /// unlinked.
     fn commit(
         &self,
         nodes: Vec<Update<NodeView>>,
@@ -69,11 +73,11 @@ impl DnsIndex {
 /// A change of one slot.
 #[derive(Debug)]
 enum Update<V> {
-    /// A name appears.
+    /// A name is added.
     Link(Box<[u8]>, Arc<Slot<V>>, Arc<V>),
     /// A linked slot gets a newer view.
     Store(Arc<Slot<V>>, Arc<V>),
-    /// A name goes.
+    /// A name is removed.
     Unlink(Box<[u8]>, Arc<Slot<V>>),
 }
 
@@ -129,6 +133,7 @@ fn service_update(
         return Ok(before.map(|entry| Update::Unlink(name.folded(), Arc::clone(&entry.slot))));
     };
     let slot = Arc::clone(&entry.slot);
+    // An empty slot belongs to a service that has not been published yet.
     let Some(current) = slot.load().as_ref().map(Arc::clone) else {
         return Ok(Some(link_service(entry, |name| new.nodes.get(name))));
     };
@@ -140,12 +145,12 @@ fn service_update(
     Ok(view.map(|view| Update::Store(slot, Arc::new(view))))
 }
 
-/// Whether so much has changed that it is cheaper to start from nothing.
+/// Returns whether so many instances changed that rebuilding the view is cheaper than patching it.
 fn is_mostly_new(entry: &ServiceEntry, changed: usize) -> bool {
     changed > 8 && changed > entry.len() / 8
 }
 
-/// The current view with the changed instances replaced; `None` if nothing differs.
+/// Returns the current view with the changed instances replaced, or `None` if nothing differs.
 fn revise(
     current: &ServiceView,
     old: &Catalog,
@@ -166,7 +171,8 @@ fn revise(
     Ok(changed.then_some(view))
 }
 
-/// The part of one instance in a service's view, if it is one of the service's instances.
+/// Returns an instance's registration and eligibility, if it exists and belongs to the service
+/// `name`.
 fn part_of<'a>(
     state: &'a Catalog,
     name: &ServiceName,

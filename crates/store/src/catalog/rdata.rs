@@ -1,6 +1,6 @@
-//! Encodes host names and metadata into the octets that DNS answers copy.
+//! Encodes host names and metadata into the wire format that DNS answers copy.
 //!
-//! Pure functions; what cannot be encoded is `None`, never a panic.
+//! These functions are pure. They return `None` for input that cannot be encoded, and never panic.
 
 /// Longest label (RFC 1035 §2.3.4).
 const LABEL_OCTETS_MAX: usize = 63;
@@ -11,8 +11,9 @@ const STRING_OCTETS_MAX: usize = 255;
 /// Longest RDATA: its length has 16 bits (RFC 1035 §3.2.1).
 const RDATA_OCTETS_MAX: usize = 65_535;
 
-/// The labels of `name` in wire format, without the root, in the letter case given. `None` if a
-/// label is empty or longer than 63 octets, or the whole name, with the root, longer than 255.
+/// Encodes the labels of `name` in wire format, without the root and preserving case. Returns
+/// `None` if a label is empty or longer than 63 bytes, or if the name with its root exceeds 255
+/// bytes.
 pub(super) fn labels(name: &str) -> Option<Box<[u8]>> {
     let mut octets = Vec::with_capacity(name.len() + 1);
     for label in name.split('.') {
@@ -26,7 +27,7 @@ pub(super) fn labels(name: &str) -> Option<Box<[u8]>> {
     (octets.len() < NAME_OCTETS_MAX).then(|| octets.into())
 }
 
-/// A host name in wire format, with the root; a final dot makes no difference. `None` as for
+/// Encodes a host name in wire format, with the root. A trailing dot is ignored. Fails like
 /// [`labels`].
 pub(super) fn host(name: &str) -> Option<Box<[u8]>> {
     let mut octets = labels(name.strip_suffix('.').unwrap_or(name))?.into_vec();
@@ -34,11 +35,11 @@ pub(super) fn host(name: &str) -> Option<Box<[u8]>> {
     Some(octets.into())
 }
 
-/// RDATA of the TXT record for one metadata pair, as `key=value` (RFC 1464 §2). `None` if it is
-/// longer than RDATA can be.
+/// Encodes one metadata pair as TXT RDATA of the form `key=value` (RFC 1464 §2). Returns `None` if
+/// it is too long for RDATA.
 ///
-/// In the key, a grave accent quotes itself, `=`, and leading and trailing spaces; in the value
-/// only itself. A key that starts with `rfc1035-` stands for a whole string: its value alone.
+/// In the key, a grave accent escapes itself, `=`, and leading and trailing spaces; in the value,
+/// only itself. If the key starts with `rfc1035-`, only the value is written.
 pub(super) fn txt(key: &str, value: &str) -> Option<Box<[u8]>> {
     let mut text = Vec::with_capacity(key.len() + value.len() + 2);
     if !starts_with_folded(key, "rfc1035-") {

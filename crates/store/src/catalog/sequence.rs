@@ -1,18 +1,18 @@
-//! A persistent list: clones share everything, and a change copies only the path to its place.
+//! A persistent list: clones share all nodes, and a change copies only the path to the element.
 //!
-//! A tree of equal depth with the elements in its leaves. Finding, inserting and removing by
-//! position cost O(log n); the persistent vectors at hand split and join themselves for each insert
-//! in the middle, which costs a hundred times as much.
+//! The list is a balanced tree with the elements in its leaves. Lookup, insertion and removal by
+//! position are O(log n). The available persistent vectors split and rejoin for every insertion in
+//! the middle, which is a hundred times slower.
 //!
-//! **Invariant**: all leaves are equally deep, no node has more than [`WIDTH`] parts, and none but
-//! the root fewer than a quarter of that.
+//! **Invariant**: all leaves have the same depth. No node has more than [`WIDTH`] entries, and only
+//! the root has fewer than a quarter of that.
 
 use std::fmt;
 use std::iter::FusedIterator;
 use std::ops::{Index, Range};
 use std::sync::Arc;
 
-/// Most elements of a leaf, and most children of a branch.
+/// Maximum number of elements in a leaf, and of children in a branch.
 const WIDTH: usize = 32;
 
 /// A persistent list of `T`, which should be cheap to clone.
@@ -30,29 +30,29 @@ enum Node<T> {
 
 #[derive(Clone)]
 struct Child<T> {
-    /// Elements in this child and those before it.
+    /// The number of elements in this child and its preceding siblings.
     end: usize,
     node: Node<T>,
 }
 
 impl<T> Sequence<T> {
-    /// Number of elements.
+    /// Returns the number of elements.
     pub fn len(&self) -> usize {
         self.length
     }
 
-    /// Whether there are no elements.
+    /// Returns whether the list is empty.
     pub fn is_empty(&self) -> bool {
         self.length == 0
     }
 
-    /// The element at `position`.
+    /// Returns the element at `position`.
     pub fn get(&self, position: usize) -> Option<&T> {
         let (leaf, offset) = self.leaf_at(position);
         leaf.get(offset)
     }
 
-    /// All elements, in order. Does not allocate.
+    /// Iterates over the elements in order. Does not allocate.
     pub fn iter(&self) -> Iter<'_, T> {
         Iter {
             sequence: self,
@@ -61,7 +61,8 @@ impl<T> Sequence<T> {
         }
     }
 
-    /// The leaf that holds `position`, and where in it; an offset past its end if none does.
+    /// Returns the leaf that holds `position` and the offset within it. If out of range, the offset
+    /// is past the leaf's end.
     fn leaf_at(&self, mut position: usize) -> (&[T], usize) {
         let mut node = &self.root;
         loop {
@@ -81,10 +82,10 @@ impl<T> Sequence<T> {
 }
 
 impl<T: Clone> Sequence<T> {
-    /// Puts `element` at `position`, before what is there.
+    /// Inserts `element` at `position`, shifting later elements.
     ///
     /// # Panics
-    /// `position` is past the end.
+    /// If `position` is past the end.
     pub(super) fn insert(&mut self, position: usize, element: T) {
         assert!(position <= self.length, "position is past the end");
         self.length += 1;
@@ -94,12 +95,12 @@ impl<T: Clone> Sequence<T> {
     /// Removes the element at `position`.
     ///
     /// # Panics
-    /// There is none.
+    /// If `position` is out of range.
     pub(super) fn remove(&mut self, position: usize) {
         assert!(position < self.length, "position is past the end");
         self.length -= 1;
         self.root = self.root.remove(position);
-        // A root with one child gives way to it.
+        // Collapse a root that has only one child.
         if let Node::Branch(children) = &self.root
             && let [only] = &**children
         {
@@ -110,7 +111,7 @@ impl<T: Clone> Sequence<T> {
     /// Replaces the element at `position`.
     ///
     /// # Panics
-    /// There is none.
+    /// If `position` is out of range.
     pub(super) fn set(&mut self, position: usize, element: T) {
         assert!(position < self.length, "position is past the end");
         self.root = self.root.set(position, element);
@@ -125,7 +126,7 @@ impl<T: Clone> Node<T> {
         }
     }
 
-    /// Number of elements of a leaf, or of children of a branch.
+    /// Returns the number of elements of a leaf, or of children of a branch.
     fn width(&self) -> usize {
         match self {
             Self::Leaf(leaf) => leaf.len(),
@@ -133,7 +134,7 @@ impl<T: Clone> Node<T> {
         }
     }
 
-    /// This node with one more element; as two if it grew too wide.
+    /// Returns this node with the element inserted, split in two if it grew too wide.
     fn insert(&self, position: usize, element: T) -> Vec<Self> {
         match self {
             Self::Leaf(leaf) => {
@@ -163,6 +164,7 @@ impl<T: Clone> Node<T> {
                 let place = children.partition_point(|child| child.end <= position);
                 let position = position - start(children, place);
                 let changed = children[place].node.remove(position);
+                // Merge an underfull child with a sibling to keep the minimum width.
                 let nodes = if changed.width() >= WIDTH / 4 || children.len() == 1 {
                     with(children, place..place + 1, vec![changed])
                 } else if place > 0 {
@@ -199,7 +201,7 @@ impl<T: Clone> Node<T> {
         }
     }
 
-    /// Two neighbours of one depth as one node, or as two of about the same width.
+    /// Merges two siblings into one node, or into two of about equal width.
     fn join(&self, next: &Self) -> Vec<Self> {
         match (self, next) {
             (Self::Leaf(left), Self::Leaf(right)) => leaves(left.iter().chain(&**right).cloned()),
@@ -212,7 +214,7 @@ impl<T: Clone> Node<T> {
     }
 }
 
-/// Elements before child `place`.
+/// Returns the number of elements before the given child.
 fn start<T>(children: &[Child<T>], place: usize) -> usize {
     match place.checked_sub(1) {
         Some(before) => children[before].end,
@@ -220,7 +222,7 @@ fn start<T>(children: &[Child<T>], place: usize) -> usize {
     }
 }
 
-/// The nodes of `children` with those in `range` replaced.
+/// Returns the nodes of `children` with those in `range` replaced.
 fn with<T: Clone>(children: &[Child<T>], range: Range<usize>, by: Vec<Node<T>>) -> Vec<Node<T>> {
     let mut nodes = Vec::with_capacity(children.len() + by.len());
     let node = |child: &Child<T>| child.node.clone();
@@ -239,7 +241,7 @@ fn counted<T: Clone>(nodes: Vec<Node<T>>) -> Arc<[Child<T>]> {
     nodes.into_iter().map(count).collect()
 }
 
-/// As few leaves as hold `elements`, about equally wide.
+/// Packs `elements` into as few leaves as possible, of about equal width.
 fn leaves<T: Clone>(elements: impl Iterator<Item = T>) -> Vec<Node<T>> {
     let elements: Arc<[T]> = elements.collect();
     if elements.len() <= WIDTH {
@@ -251,7 +253,7 @@ fn leaves<T: Clone>(elements: impl Iterator<Item = T>) -> Vec<Node<T>> {
         .collect()
 }
 
-/// As few branches as hold `nodes`, about equally wide.
+/// Packs `nodes` into as few branches as possible, of about equal width.
 fn branches<T: Clone>(nodes: Vec<Node<T>>) -> Vec<Node<T>> {
     if nodes.len() <= WIDTH {
         return vec![Node::Branch(counted(nodes))];
@@ -262,13 +264,14 @@ fn branches<T: Clone>(nodes: Vec<Node<T>>) -> Vec<Node<T>> {
         .collect()
 }
 
-/// As few ranges as cover `length`, none longer than [`WIDTH`], about equally long.
+/// Splits `length` into as few ranges as possible, of about equal length and none longer than
+/// [`WIDTH`].
 fn parts(length: usize) -> impl Iterator<Item = Range<usize>> {
     let count = length.div_ceil(WIDTH);
     (0..count).map(move |part| part * length / count..(part + 1) * length / count)
 }
 
-/// One node above `nodes`, with as many levels between as it takes.
+/// Builds a single root above `nodes`, adding as many levels as needed.
 fn top<T: Clone>(mut nodes: Vec<Node<T>>) -> Node<T> {
     while nodes.len() > 1 {
         nodes = branches(nodes);
@@ -351,7 +354,7 @@ mod tests {
 
     use super::*;
 
-    /// Depth, after checking the widths.
+    /// Checks the widths and returns the depth.
     fn depth(node: &Node<u32>, is_root: bool) -> usize {
         assert!(node.width() <= WIDTH);
         assert!(is_root || node.width() >= WIDTH / 4);

@@ -1,4 +1,4 @@
-//! The view of one service for DNS: all its instances, and those of each tag.
+//! The DNS view of one service: all of its instances, and the instances of each tag.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,24 +12,24 @@ use super::view::{Eligibility, InstanceView};
 
 /// Longest name (RFC 1035 §2.3.4).
 const NAME_OCTETS_MAX: usize = 255;
-/// Longest tag that a question can name, in octets: with a zone below it, it would be shorter still
-/// (RFC 1035 §2.3.4).
+/// Longest tag that a query could name, in bytes (RFC 1035 §2.3.4). The zone suffix makes the real
+/// limit lower still.
 const TAG_OCTETS_MAX: usize = 253;
 
 /// The view of one service for DNS.
 #[derive(Clone, Debug)]
 pub struct ServiceView {
-    /// Name in registered spelling.
+    /// The name as it was registered.
     pub name: ServiceName,
     /// All instances.
     pub all: Subset,
-    /// Instances by tag: in ASCII lower case and reversed, so that tags with an equal end stand
-    /// side by side.
+    /// Instances by tag. Keys are ASCII lower case and reversed, so that tags with a common suffix
+    /// are adjacent.
     by_tag: OrdMap<Box<[u8]>, Arc<Subset>>,
 }
 
 impl ServiceView {
-    /// Makes a view of these instances alone, which no tag selects from.
+    /// Creates a view of just these instances, without a tag index.
     pub fn untagged(name: ServiceName, instances: Vec<Arc<InstanceView>>) -> Self {
         Self {
             name,
@@ -38,8 +38,8 @@ impl ServiceView {
         }
     }
 
-    /// Instances with this tag (ASCII lower case, dots included); `None` if no registered instance
-    /// has it.
+    /// Returns the instances with this tag (ASCII lower case, dots included), or `None` if no
+    /// registered instance has it.
     pub fn tagged(&self, folded: &[u8]) -> Option<&Subset> {
         let mut reversed = [0; TAG_OCTETS_MAX];
         let reversed = reversed.get_mut(..folded.len())?;
@@ -48,7 +48,8 @@ impl ServiceView {
         self.by_tag.get(&*reversed).map(|subset| &**subset)
     }
 
-    /// Whether some dotted tag ends in `.` + `folded`: an empty non-terminal below the service.
+    /// Returns whether some tag ends in a dot followed by the given lowercase suffix, which makes
+    /// the suffix an empty non-terminal below the service.
     pub fn is_tag_suffix(&self, folded: &[u8]) -> bool {
         with_reversed_end(folded, |end| {
             let next = self.by_tag.get_next(end);
@@ -56,7 +57,7 @@ impl ServiceView {
         })
     }
 
-    /// Makes the view of a whole service from its `count` instances.
+    /// Builds the view of a service from its `count` instances.
     pub(super) fn build<'a>(
         name: &ServiceName,
         count: usize,
@@ -80,8 +81,8 @@ impl ServiceView {
         }
     }
 
-    /// Replaces one instance's part, `None` meaning that the instance does not exist. Whether
-    /// anything changed; `None` if `old` is not in this view.
+    /// Replaces one instance; a `None` argument means that it does not exist on that side. Returns
+    /// whether anything changed, or `None` if `old` is not in this view.
     pub(super) fn replace(
         &mut self,
         old: Option<(&Service, Eligibility)>,
@@ -98,6 +99,8 @@ impl ServiceView {
         if same {
             return Some(false);
         }
+        // With the same sort position and tags, swap the view in place instead of removing and
+        // inserting it.
         if let (Some((before, Ok(old))), Some((after, Ok(new)))) = (&old, &new)
             && old.doubted == new.doubted
             && old.compare(new).is_eq()
@@ -114,7 +117,7 @@ impl ServiceView {
         Some(true)
     }
 
-    /// Puts another view of an instance in its old place.
+    /// Replaces an instance's view without changing its position.
     fn renew(&mut self, service: &Service, view: &Arc<InstanceView>) -> Option<()> {
         self.all.renew(view)?;
         for tag in tag_keys(&service.tags) {
@@ -149,7 +152,7 @@ impl ServiceView {
     }
 }
 
-/// The keys of an instance's tags in a view: each once, without those that no question can name.
+/// Returns the distinct `by_tag` keys of `tags`, skipping tags that are too long for a query.
 fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
     let mut keys: Vec<Box<[u8]>> = tags
         .iter()
@@ -161,8 +164,8 @@ fn tag_keys(tags: &[Arc<str>]) -> Vec<Box<[u8]>> {
     keys
 }
 
-/// What `found` says of `.` + `folded` from its end to its start; `false` where that is longer than
-/// any name. Does not allocate.
+/// Calls the predicate with the reversed bytes of a dot followed by the given suffix. Returns
+/// `false` if that is longer than any name. Does not allocate.
 pub(super) fn with_reversed_end(folded: &[u8], found: impl FnOnce(&[u8]) -> bool) -> bool {
     let mut reversed = [b'.'; NAME_OCTETS_MAX];
     let Some(end) = reversed.get_mut(..=folded.len()) else {

@@ -1,30 +1,31 @@
-//! Estimates how much memory entries take, by what they say.
+//! Estimates the memory that catalog entries use.
 //!
-//! The estimate depends on the entry alone, so that servers with equal states have equal figures.
-//! The constants were measured with 50,000 entries of each kind: they stand for the tables, lists and
-//! DNS views of an entry.
+//! An estimate depends only on the entry's contents, so servers with equal states report equal
+//! sizes. The constants were measured with 50,000 entries of each kind, and cover an entry's share
+//! of tables, lists and DNS views.
 
 use herald_types::{Address, Check, CheckDefinition, Meta, Node, Rest, Service, ServiceName};
 
 use super::operation::Registration;
 
-/// Octets of a node without its texts.
+/// Bytes of a node, excluding its strings.
 const NODE: u64 = 1_100;
-/// Octets of a service without its name and its instances.
+/// Bytes of a service, excluding its name and instances.
 const SERVICE: u64 = 750;
-/// Octets of an instance without its texts.
+/// Bytes of an instance, excluding its strings.
 const INSTANCE: u64 = 900;
-/// Octets of a check without its texts.
+/// Bytes of a check, excluding its strings.
 const CHECK: u64 = 400;
-/// Octets of a tag that a service begins to have, without its text.
+/// Bytes of each distinct tag of a service, excluding its string.
 const TAG: u64 = 500;
-/// Octets of a pair of texts or of a labelled address.
+/// Bytes of overhead for a key-value pair or a tagged address.
 const PAIR: u64 = 64;
-/// Octets of an instance's place among those with one of its tags.
+/// Bytes of an instance's entry in the list of one of its tags.
 const TAG_PLACE: u64 = 32;
 
 impl Registration {
-    /// Octets that it adds to a state at most, as [`Catalog::octets`](super::Catalog::octets) has them.
+    /// Returns the most bytes that this registration can add to
+    /// [`Catalog::octets`](super::Catalog::octets).
     pub fn octets(&self) -> u64 {
         let service = self.service.as_ref().map_or(0, of_only_instance);
         let checks = self.checks.iter().map(of_check);
@@ -38,23 +39,23 @@ pub(super) fn of_only_instance(service: &Service) -> u64 {
     of_service(&service.name) + of_instance(service) + tags.sum::<u64>()
 }
 
-/// Octets of a node without what is on it.
+/// Bytes of a node, excluding its instances and checks.
 pub(super) fn of_node(node: &Node) -> u64 {
     let tagged = node.tagged_addresses.iter();
     let tagged = tagged.map(|(label, address)| PAIR + len(label) + of_address(address));
     let texts = len(node.name.as_str()) + of_address(&node.address) + of_meta(&node.meta);
-    // DNS has names and metadata once more, as records.
+    // DNS stores names and metadata a second time, as records.
     NODE + 2 * texts + tagged.sum::<u64>()
 }
 
-/// Octets of a service without its instances and tags.
+/// Bytes of a service, excluding its instances and tags.
 pub(super) fn of_service(name: &ServiceName) -> u64 {
-    // DNS has it once more.
+    // DNS stores the name a second time.
     SERVICE + 2 * len(name.as_str())
 }
 
-/// Octets of an instance without its checks, and without its name and the texts of its tags, which
-/// its service has once.
+/// Bytes of an instance, excluding its checks, and its name and tag strings, which are counted once
+/// per service.
 pub(super) fn of_instance(service: &Service) -> u64 {
     let tagged = service.tagged_addresses.iter().flat_map(|all| all.iter());
     let tagged = tagged.map(|(label, tagged)| PAIR + len(label) + of_address(&tagged.address));
@@ -78,9 +79,9 @@ pub(super) fn of_check(check: &Check) -> u64 {
         + check.definition.as_deref().map_or(0, of_definition)
 }
 
-/// Octets of a tag that a service has, on however many instances.
+/// Bytes of one tag of a service, regardless of how many instances have it.
 pub(super) fn of_tag(tag: &str) -> u64 {
-    // The service, the catalog and DNS have a spelling each.
+    // The service, the catalog and DNS each store a copy.
     TAG + 3 * len(tag)
 }
 

@@ -1,4 +1,4 @@
-//! The place in which the writer publishes the view of one name.
+//! The cell in which the writer publishes the view of one name.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use arc_swap::{ArcSwapOption, Guard};
 use smart_default::SmartDefault;
 
-/// Holds the newest view of one name. Never replaced while linked.
+/// Holds the latest view of one name. Never replaced while linked.
 #[derive(Debug, SmartDefault)]
 pub struct Slot<V> {
     view: ArcSwapOption<V>,
@@ -14,24 +14,24 @@ pub struct Slot<V> {
 }
 
 impl<V> Slot<V> {
-    /// The newest view; `None` when the name is gone and this slot unlinked. Lock-free, no
-    /// allocation.
+    /// Returns the latest view, or `None` if the name was removed and the slot unlinked. Lock-free
+    /// and does not allocate.
     pub fn load(&self) -> Guard<Option<Arc<V>>> {
         self.view.load()
     }
 
-    /// Notes that a query was answered from here. Writes only where that is news, so that workers that
-    /// share a slot do not take it from each other.
+    /// Records that a query was answered from this slot. Writes only if the flag is clear, so that
+    /// workers sharing the slot do not contend for its cache line.
     pub fn mark_used(&self) {
         mark(&self.used);
     }
 
-    /// Whether it was used since this was last asked.
+    /// Returns whether the slot was used since the last call, and clears the flag.
     pub fn take_used(&self) -> bool {
         self.used.swap(false, Ordering::Relaxed)
     }
 
-    /// Makes `view` the newest; `None` is final.
+    /// Publishes `view`. Storing `None` is final.
     pub(super) fn store(&self, view: Option<Arc<V>>) {
         self.view.store(view);
     }

@@ -1,12 +1,15 @@
-//! One immutable state of the catalog, as HTTP reads it. Cloning is O(1).
+//! An immutable state of the catalog, as the API reads it. Cloning is O(1).
 //!
-//! Owns the shape of the state and its reads; `edit` changes it and keeps it consistent.
+//! This module defines the data structures and their reads; `edit` changes them and keeps them
+//! consistent.
 //!
-//! **Invariant**: an instance is in its node's set and in its service's set, the same `Arc` in
-//! both; a check of an instance is in the instance's list and in its node's set, again the same.
-//! **Invariant**: no service without instances.
-//! **Invariant**: instances do not hold their node: reads look it up, so that a change of a node
-//! does not rewrite what runs on it.
+//! **Invariant**: an instance is in its node's set and in its service's set, as the same `Arc`.
+//! Likewise, an instance's check is in the instance's list and in its node's set.
+//!
+//! **Invariant**: every service has at least one instance.
+//!
+//! **Invariant**: instances refer to their node by name, so changing a node does not rewrite its
+//! instances.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,7 +31,7 @@ use super::slot::Slot;
 use super::tally::Tally;
 use super::view::{Eligibility, Exclusion, NodeView, instance_view};
 
-/// A whole catalog at one index.
+/// The catalog at one log index.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     pub(super) tables: Tables,
@@ -40,24 +43,24 @@ pub struct Catalog {
     pub(super) node_addresses: OrdSet<AddressEntry<NodeName>>,
     /// Services by the instances' own addresses.
     pub(super) service_addresses: Multiset<AddressEntry<ServiceName>>,
-    /// Tags in use, in ASCII lower case: how many spellings in how many services.
+    /// Tags in use, in ASCII lower case, counted once per service and spelling.
     pub(super) tags: Multiset<Arc<str>>,
-    /// Names of nodes that have dots, in ASCII lower case and reversed, so that those with an equal
-    /// end stand side by side.
+    /// Node names that contain dots, in ASCII lower case and reversed, so that names with a common
+    /// suffix are adjacent.
     pub(super) dotted_nodes: OrdSet<Box<[u8]>>,
 }
 
-/// Indexes of whole tables.
+/// The last-change indexes of whole tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tables {
     pub(super) nodes: Index,
     pub(super) services: Index,
     pub(super) checks: Index,
-    /// When a node last went, by removal or a new name.
+    /// The last index at which a node was removed or renamed.
     pub(super) node_extinction: Index,
-    /// When the last instance of a service last went.
+    /// The last index at which a service lost its last instance.
     pub(super) service_extinction: Index,
-    /// Number of indexes at which instances of services changed.
+    /// The number of log indexes at which service instances changed.
     pub(super) instance_changes: u64,
 }
 
@@ -77,17 +80,18 @@ pub struct NodeEntry {
     pub(super) checks: OrdSet<ByCheckId>,
     /// The node's own checks.
     pub(super) own_checks: OrdSet<ByCheckId>,
-    /// What the node's own checks say together.
+    /// The combined status of the node's own checks.
     pub(super) standing: CheckSummary,
-    /// Whether its agent is unreachable, though gossip has not declared it dead. Its instances are
-    /// answered only where a service has no others.
+    /// Whether the node's agent is unreachable although gossip has not declared it dead. Its
+    /// instances are only returned if a service has no others.
     pub doubted: bool,
     pub(super) view: Arc<NodeView>,
     pub(super) slot: Arc<Slot<NodeView>>,
 }
 
 impl NodeEntry {
-    /// Estimates the octets of the node itself, or of one service or check on it; 0 if that is missing.
+    /// Estimates the bytes of the node itself, or of one service or check on it. Returns 0 for a
+    /// missing entry.
     pub fn octets_of(&self, entry: &Deregistration) -> u64 {
         let with_tags = |instance: &Arc<Instance>| {
             let tags = instance.service.tags.iter().map(|tag| tag.len() as u64);
@@ -96,15 +100,15 @@ impl NodeEntry {
         match entry {
             Deregistration::Node(_) => size::of_node(&self.node),
             Deregistration::Service(_, id) => self.instance(id).map_or(0, with_tags),
-            // A check is shown with the tags of its service.
+            // A check is returned together with the tags of its service.
             Deregistration::Check(_, id) => self.check(id).map_or(0, |it| {
                 size::of_check(&it.check) + self.owner_of(it).map_or(0, with_tags)
             }),
         }
     }
 
-    /// Bytes by which the entries of `registration` exceed those that they replace here. A new check counts
-    /// only beyond `free_bytes`.
+    /// Returns the bytes by which the entries of `registration` exceed the entries that they
+    /// replace. The first `free_bytes` of a new check are not counted.
     pub fn growth(&self, registration: &Registration, free_bytes: u64) -> u64 {
         let node = (!registration.skip_node_update)
             .then(|| (size::of_node(&self.node), size::of_node(&registration.node)));
@@ -124,7 +128,7 @@ impl NodeEntry {
         new.saturating_sub(old)
     }
 
-    /// Makes the entry of a node with nothing on it, created at `index`.
+    /// Creates the entry of a node without instances or checks, at `index`.
     pub(super) fn new(node: Node, slot: Arc<Slot<NodeView>>, index: Index) -> Self {
         Self {
             view: Arc::new(NodeView::new(&node)),
@@ -142,46 +146,47 @@ impl NodeEntry {
         }
     }
 
-    /// Gives the node as DNS sees it.
+    /// Returns the node's DNS view.
     pub fn view(&self) -> &Arc<NodeView> {
         &self.view
     }
-    /// Instances on this node, by id.
+    /// Iterates over the node's instances in ID order.
     pub fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
         self.instances.iter().map(|ById(instance)| instance)
     }
-    /// One instance.
+    /// Returns the instance with this ID.
     pub fn instance(&self, id: &ServiceId) -> Option<&Arc<Instance>> {
         self.instances.get(id).map(|ById(instance)| instance)
     }
-    /// All checks on this node: its own and those of its instances, by id.
+    /// Iterates over the checks of the node and of its instances, in ID order.
     pub fn checks(&self) -> impl Iterator<Item = &Arc<CheckEntry>> {
         self.checks.iter().map(|ByCheckId(check)| check)
     }
-    /// Checks of the node itself, by id.
+    /// Iterates over the node's own checks in ID order.
     pub fn node_checks(&self) -> impl Iterator<Item = &Arc<CheckEntry>> {
         self.own_checks.iter().map(|ByCheckId(check)| check)
     }
-    /// The instance that a check of this node belongs to; `None` for the node's own.
+    /// Returns the instance that a check belongs to, or `None` for a node check.
     pub fn owner_of(&self, entry: &CheckEntry) -> Option<&Arc<Instance>> {
         let service = entry.check.service_id.as_ref();
         service.and_then(|id| self.instance(id))
     }
-    /// Whether the gossip pool has lost the node's agent.
+    /// Returns whether the node's `serfHealth` check is critical.
     pub fn has_failed(&self) -> bool {
         let health = SERF_HEALTH.parse().ok().and_then(|id| self.check(&id));
         health.is_some_and(|entry| entry.check.status == Status::Critical)
     }
-    /// Finds the node's own check that explains best why it is not passing.
+    /// Returns the node check that best explains why the node is not passing.
     pub fn fault(&self) -> Option<&CheckEntry> {
         CheckEntry::worst(self.node_checks())
     }
-    /// Finds that check for an instance on this node: the node's, unless one of its own is worse.
+    /// Returns the check that best explains why an instance is not passing: the node's, unless one
+    /// of its own is worse.
     pub fn fault_of<'a>(&'a self, instance: &'a Instance) -> Option<&'a CheckEntry> {
         let both = [CheckEntry::worst(&instance.checks), self.fault()];
         both.into_iter().flatten().max_by_key(|it| it.check.status)
     }
-    /// One check.
+    /// Returns the check with this ID.
     pub fn check(&self, id: &CheckId) -> Option<&Arc<CheckEntry>> {
         self.checks.get(id).map(|ByCheckId(check)| check)
     }
@@ -196,13 +201,13 @@ pub struct ServiceEntry {
     pub(super) checks_index: Index,
     pub(super) health_index: Index,
     pub(super) instances: OrdSet<ByOwner>,
-    /// Tags in registered spelling: on how many instances.
+    /// Tags as registered, with the number of instances that have each.
     pub(super) tags: Multiset<Arc<str>>,
     pub(super) slot: Arc<Slot<ServiceView>>,
 }
 
 impl ServiceEntry {
-    /// A service without instances.
+    /// Creates a service without instances.
     pub(super) fn new(name: ServiceName, slot: Arc<Slot<ServiceView>>, index: Index) -> Self {
         Self {
             name,
@@ -215,7 +220,7 @@ impl ServiceEntry {
         }
     }
 
-    /// Makes the whole view for DNS; `node` finds the node of an instance.
+    /// Builds the service's DNS view. `node` looks up the node of an instance.
     pub(super) fn view<'a>(
         &self,
         node: impl Fn(&NodeName) -> Option<&'a Arc<NodeEntry>>,
@@ -228,15 +233,14 @@ impl ServiceEntry {
         ServiceView::build(&self.name, self.len(), parts)
     }
 
-    /// Takes names and tags from what is stored already where they are equal, so that they are in
-    /// memory once.
+    /// Deduplicates the name and tags of `service` against those already stored, to save memory.
     pub(super) fn share_parts(&self, service: &mut Service) {
         let neighbour = self.instances.get_max();
         self.share_with(neighbour.map(|ByOwner(neighbour)| neighbour), service);
     }
 
-    /// Shares the name and tags of `service` with this entry, or with `neighbour` if all tags are
-    /// equal.
+    /// Shares the name and tags of `service` with this entry, or the whole tag list with the given
+    /// instance if the lists are equal.
     pub(super) fn share_with(&self, neighbour: Option<&Arc<Instance>>, service: &mut Service) {
         if self.name.same_spelling(&service.name) {
             service.name = self.name.clone();
@@ -252,28 +256,28 @@ impl ServiceEntry {
         }
     }
 
-    /// Instances by node name, then id.
+    /// Iterates over the instances, ordered by node name and then ID.
     pub fn instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
         self.instances.iter().map(|ByOwner(instance)| instance)
     }
-    /// Number of instances.
+    /// Returns the number of instances.
     pub fn len(&self) -> usize {
         self.instances.len()
     }
-    /// Whether there are none; never so in a published state.
+    /// Returns whether there are no instances, which is never true in a published state.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
-    /// Distinct tags over all instances, sorted, in registered spelling.
+    /// Returns the distinct tags of all instances, sorted and as registered.
     pub fn tags(&self) -> Vec<Arc<str>> {
         self.tags.keys().cloned().collect()
     }
 }
 
 impl Catalog {
-    /// The last index that changed what a read of `key` can see; at least 1. A service that does
-    /// not exist has the index at which any service last went (the extinction index) if one ever
-    /// did, else that of the services table; likewise a node.
+    /// Returns the last index that changed what a read of `key` can see; at least 1. For a missing
+    /// service, this is the last index at which any service was removed (the extinction index), or
+    /// that of the services table if none ever was. The same applies to nodes.
     pub fn index_of(&self, key: &WatchKey) -> Index {
         let tables = &self.tables;
         let index = match key {
@@ -295,32 +299,33 @@ impl Catalog {
         index.max(Index(1))
     }
 
-    /// All nodes by name.
+    /// Iterates over all nodes in name order.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<NodeEntry>> {
         self.nodes.values()
     }
-    /// One node by name.
+    /// Returns the node with this name.
     pub fn node(&self, name: &NodeName) -> Option<&Arc<NodeEntry>> {
         self.nodes.get(name)
     }
-    /// One node by id.
+    /// Returns the node with this ID.
     pub fn node_by_id(&self, id: NodeId) -> Option<&Arc<NodeEntry>> {
         self.nodes.get(self.ids.get(&id)?)
     }
-    /// All services by name.
+    /// Iterates over all services in name order.
     pub fn services(&self) -> impl Iterator<Item = &Arc<ServiceEntry>> {
         self.services.values()
     }
-    /// One service by name.
+    /// Returns the service with this name.
     pub fn service(&self, name: &ServiceName) -> Option<&Arc<ServiceEntry>> {
         self.services.get(name)
     }
 
-    /// Orders the tags in a list of services differently after each change of any instance.
+    /// Rotates the tags in a service list, so that the list differs after every change of any
+    /// instance.
     ///
-    /// Clients that watch this list compare it with the last one, and would sleep through a new
-    /// instance with the tags of the others. The number of changes is written into the list as into
-    /// digits: each service has as many as it has tags, by how many places they are turned.
+    /// Clients that watch this list compare it with the previous one, and would miss a new instance
+    /// with the same tags as the others. The change count is encoded as a mixed-radix number: each
+    /// service is one digit, whose radix is its number of tags and whose value is the rotation.
     pub fn turned<K, T>(
         &self,
         services: impl Iterator<Item = (K, Vec<T>)>,
@@ -335,8 +340,8 @@ impl Catalog {
         })
     }
 
-    /// All checks with this status, or all, in order of node name and check id; each with the
-    /// instance it belongs to.
+    /// Iterates over the checks with this status, or over all checks, each with its node and
+    /// instance. Ordered by node name and then check ID.
     pub fn checks_in(
         &self,
         status: Option<Status>,
@@ -351,8 +356,9 @@ impl Catalog {
         })
     }
 
-    /// Finds the owner of an address: the first node by name, else one instance by its own address.
-    /// Tagged addresses are not searched, and an IPv4-mapped address counts as IPv4.
+    /// Returns the owner of an address: the first node by name, or else a service with an instance
+    /// at that address. Tagged addresses are not searched, and an IPv4-mapped address counts as
+    /// IPv4.
     pub fn owner_of(&self, ip: IpAddr) -> Option<AddressOwner> {
         let node = self.node_addresses.get_next(&first(ip));
         if let Some(name) = node.and_then(|entry| entry.owner_of(ip)) {
@@ -363,33 +369,33 @@ impl Catalog {
         Some(AddressOwner::Service(name.clone()))
     }
 
-    /// Number of nodes, in O(1) as all of these.
+    /// Returns the number of nodes. O(1), like the other counts.
     pub fn node_count(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Number of service names.
+    /// Returns the number of service names.
     pub fn service_count(&self) -> usize {
         self.services.len()
     }
 
-    /// Number of service instances.
+    /// Returns the number of service instances.
     pub fn instance_count(&self) -> u64 {
         self.tally.instances
     }
 
-    /// Octets of memory that all entries take, as the module `size` estimates them: equal on all
-    /// servers that have applied the same log.
+    /// Returns the estimated memory of all entries, in bytes. It is the same on all servers that
+    /// have applied the same log.
     pub fn octets(&self) -> u64 {
         self.tally.octets
     }
 
-    /// Number of nodes that are doubted.
+    /// Returns the number of nodes marked unreachable.
     pub fn doubted_count(&self) -> u64 {
         self.tally.doubted
     }
 
-    /// Number of checks with this status.
+    /// Returns the number of checks with this status.
     pub fn check_count(&self, status: Status) -> u64 {
         match status {
             Status::Passing => self.tally.passing,
@@ -415,7 +421,7 @@ impl Catalog {
     }
 }
 
-/// Answer of a reverse lookup.
+/// The result of a reverse lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressOwner {
     /// A node has the address.
@@ -424,10 +430,10 @@ pub enum AddressOwner {
     Service(ServiceName),
 }
 
-/// What DNS needs of `instance`, which runs on `node`.
+/// Builds the DNS view of `instance`, which runs on `node`.
 ///
 /// # Errors
-/// Why it is in no answer.
+/// The reason why the instance is excluded from answers.
 pub fn eligibility(node: &NodeEntry, instance: &Instance) -> Eligibility {
     let standing = node.standing.and(CheckSummary::of(&instance.checks));
     match standing.worst {

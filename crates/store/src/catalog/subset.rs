@@ -1,8 +1,9 @@
-//! The instances that one name denotes, kept in the order that answers need.
+//! The instances that one DNS name selects, in the order that answers need.
 //!
-//! **Invariant**: instances of doubted nodes are in no answer that others can give.
-//! **Invariant**: `counts`, `repeats` and `dual` always say what a scan of `instances` would find;
-//! they are kept up with each change, so that one change among 10,000 instances stays cheap.
+//! **Invariant**: instances on unreachable nodes are only returned if no other instance can answer.
+//!
+//! **Invariant**: `counts`, `repeats` and `dual` always match what a scan of `instances` would
+//! find. They are updated incrementally, so that one change among 10,000 instances stays cheap.
 
 use std::net::Ipv6Addr;
 use std::ops::Range;
@@ -14,42 +15,43 @@ use itertools::Itertools as _;
 use super::sequence::Sequence;
 use super::view::{Eligibility, Exclusion, Family, InstanceView};
 
-/// Instances that one name denotes.
+/// The instances that one DNS name selects.
 #[derive(Clone, Debug, Default)]
 pub struct Subset {
     trusted: Eligible,
-    /// Those of doubted nodes; `None` where there are none.
+    /// Instances on unreachable nodes, or `None` if there are none.
     doubted: Option<Box<Eligible>>,
-    /// Registered instances left out because a check is critical.
+    /// The number of instances excluded because a check is critical.
     pub critical: usize,
-    /// Registered instances left out because they or their node are in maintenance. They are not
-    /// counted as critical.
+    /// The number of instances excluded because they or their node are in maintenance. These are
+    /// not counted as critical.
     pub maintenance: usize,
-    /// Instances left out and counted because they cannot be encoded.
+    /// The number of instances excluded because they cannot be encoded.
     pub unencodable: usize,
 }
 
-/// Instances without a critical check, sorted by family, warning, address, port, node and id: those
-/// with equal records stand side by side.
+/// Instances without a critical check, sorted by family, warning, address, port, node and ID, so
+/// that those with equal records are adjacent.
 #[derive(Clone, Debug, Default)]
 pub struct Eligible {
     instances: Sequence<Arc<InstanceView>>,
-    /// Members by family and warning, in the order of `instances`.
+    /// Member counts per family and warning state, in the order of `instances`.
     counts: [usize; 8],
-    /// Members by family whose address another member before them has.
+    /// Per family, the number of members that repeat the address of an earlier member.
     repeats: [usize; 4],
-    /// Members of `Family::Both` by their IPv6 address, by which they are not sorted.
+    /// Counts the members of `Family::Both` by IPv6 address, which they are not sorted by.
     dual: OrdMap<Ipv6Addr, u32>,
 }
 
 impl Subset {
-    /// All eligible instances, if none of their nodes is doubted: nearly always.
+    /// Returns all eligible instances if none is on an unreachable node, which is nearly always so.
     #[inline]
     pub fn undoubted(&self) -> Option<&Eligible> {
         self.doubted.is_none().then_some(&self.trusted)
     }
 
-    /// Picks the instances of undoubted nodes, or the doubted ones if only those can `answer`.
+    /// Returns the instances on reachable nodes, or the unreachable ones if only those satisfy the
+    /// predicate.
     pub fn eligible_to(&self, answer: impl Fn(&Eligible) -> bool) -> &Eligible {
         match &self.doubted {
             Some(doubted) if !answer(&self.trusted) && answer(doubted) => doubted,
@@ -57,23 +59,25 @@ impl Subset {
         }
     }
 
-    /// Picks the instances for any question; with `only_passing`, those that warn count as none.
+    /// Returns the instances for any query type. With `only_passing`, instances with a warning do
+    /// not count.
     pub fn eligible(&self, only_passing: bool) -> &Eligible {
         self.eligible_to(|group| group.has(|view| !(only_passing && view.warning)))
     }
 
-    /// Whether `matches` takes any eligible instance, of doubted nodes too.
+    /// Returns whether any eligible instance satisfies `matches`, including those on unreachable
+    /// nodes.
     pub fn has(&self, matches: impl Fn(&InstanceView) -> bool) -> bool {
         let doubted = self.doubted.as_ref();
         self.trusted.has(&matches) || doubted.is_some_and(|group| group.has(&matches))
     }
 
-    /// Instances that cannot be answered.
+    /// Returns the number of instances that are excluded from answers.
     pub fn excluded(&self) -> usize {
         self.critical + self.maintenance + self.unencodable
     }
 
-    /// All instances, eligible or not.
+    /// Returns the number of all instances, eligible or not.
     pub fn registered(&self) -> usize {
         let doubted = self
             .doubted
@@ -82,7 +86,7 @@ impl Subset {
         self.trusted.instances.len() + doubted + self.excluded()
     }
 
-    /// A whole subset from its members in any order.
+    /// Builds a subset from its members, in any order.
     pub(super) fn build(members: Vec<Eligibility>) -> Self {
         let mut subset = Self::default();
         let (mut trusted, mut doubted) = (Vec::with_capacity(members.len()), Vec::new());
@@ -107,7 +111,7 @@ impl Subset {
         }
     }
 
-    /// Removes a member; `None` if it is none.
+    /// Removes a member. Returns `None` if it is not in the subset.
     pub(super) fn remove(&mut self, member: &Eligibility) -> Option<()> {
         match member {
             Ok(view) => {
@@ -122,7 +126,7 @@ impl Subset {
         Some(())
     }
 
-    /// Replaces a member by one that stands in the same place; `None` if there is none.
+    /// Replaces the member with the same sort position. Returns `None` if there is none.
     pub(super) fn renew(&mut self, view: &Arc<InstanceView>) -> Option<()> {
         self.group_of(view)?.renew(view)
     }
@@ -145,12 +149,13 @@ impl Subset {
 }
 
 impl Eligible {
-    /// The instances, in order.
+    /// Returns the instances in order.
     pub fn instances(&self) -> &Sequence<Arc<InstanceView>> {
         &self.instances
     }
 
-    /// Positions of the instances of one family, passing (`false`) or warning (`true`).
+    /// Returns the positions of the instances of one family that are passing (`false`) or warning
+    /// (`true`).
     pub fn range(&self, family: Family, warning: bool) -> Range<usize> {
         let group = group(family, warning);
         let mut counts = self.counts.iter();
@@ -158,13 +163,13 @@ impl Eligible {
         start..start + counts.next().copied().unwrap_or(0)
     }
 
-    /// How many instances have an address that another one has too, and so possibly the same
-    /// record: 0 means that no answer needs to look for duplicates. Exact but for instances with
-    /// addresses of both families, which are all counted where there are others.
+    /// Returns how many instances share an address, and so possibly a record, with another. 0 means
+    /// that answers need no deduplication. The count is exact, except that dual-stack instances are
+    /// all counted if there are also single-stack ones.
     ///
-    /// Those with equal addresses stand side by side within a [`Eligible::range`], but one that
-    /// passes stands apart from one that warns, and one with addresses of both families from those
-    /// with one; all of them are counted.
+    /// Equal addresses are adjacent within an [`Eligible::range`], but passing and warning
+    /// instances are in separate ranges, as are dual-stack and single-stack ones. Duplicates across
+    /// ranges are counted too.
     pub fn duplicates(&self) -> usize {
         let both = self.range_of(Family::Both).len();
         let single = self.range_of(Family::V4).len() + self.range_of(Family::V6).len();
@@ -173,7 +178,7 @@ impl Eligible {
         repeats + (both - self.dual.len()) + across
     }
 
-    /// Whether `matches` takes any.
+    /// Returns whether any instance satisfies `matches`.
     pub fn has(&self, matches: impl Fn(&InstanceView) -> bool) -> bool {
         self.instances.iter().any(|view| matches(view))
     }
@@ -227,8 +232,9 @@ impl Eligible {
         if found { Ok(place) } else { Err(place) }
     }
 
-    /// Whether a member of the same family has the address of `view`, which would stand at `place`:
-    /// one beside that place, or one in the range of the other half of the family.
+    /// Returns whether a member of the same family has the address of `view`, given where `view`
+    /// sorts. Such a member is either adjacent or in the family's range for the other warning
+    /// state.
     fn has_address(&self, view: &InstanceView, place: usize) -> bool {
         let has = |range: &Range<usize>, place: usize| {
             let member = self.instances.get(place);
@@ -243,7 +249,7 @@ impl Eligible {
         }
     }
 
-    /// The first position in `range` for which `before` is false.
+    /// Returns the first position in `range` for which `before` is false.
     fn partition(&self, range: Range<usize>, before: impl Fn(&InstanceView) -> bool) -> usize {
         let Range { mut start, mut end } = range;
         while start < end {
@@ -257,8 +263,8 @@ impl Eligible {
         start
     }
 
-    /// Members of `family` whose address another one before them has, passing or warning: a merge
-    /// of the two sorted ranges.
+    /// Counts the members of `family` that repeat an earlier address, by merging its passing and
+    /// warning ranges.
     fn count_repeats(&self, family: Family) -> usize {
         let in_range = |warning| {
             let range = self.range(family, warning);
@@ -292,7 +298,7 @@ impl Eligible {
     }
 }
 
-/// Position of a family and warning in the order of instances: 0 to 7.
+/// Returns the rank, 0 to 7, of a family and warning state in the order of instances.
 fn group(family: Family, warning: bool) -> usize {
     2 * family as usize + usize::from(warning)
 }

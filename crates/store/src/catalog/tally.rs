@@ -1,11 +1,12 @@
-//! The totals of a state, updated with each change so that metrics need not count a million checks.
+//! Running totals of a catalog, updated on each change so that metrics need not count a million
+//! checks.
 
 use herald_types::{Node, Service, ServiceName, Status};
 
 use super::instance::CheckEntry;
 use super::size;
 
-/// Numbers of what is in a catalog, beside those that its tables know themselves.
+/// Counts and sizes that the catalog's collections do not track themselves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     pub(super) instances: u64,
@@ -17,28 +18,28 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// A node more, or one less.
+    /// Counts an added or removed node.
     pub(super) fn count_node(&mut self, node: &Node, added: bool) {
         step(&mut self.octets, size::of_node(node), added);
     }
 
-    /// A service that begins to have instances, or has none any more.
+    /// Counts a service that gained its first instance or lost its last.
     pub(super) fn count_service(&mut self, name: &ServiceName, added: bool) {
         step(&mut self.octets, size::of_service(name), added);
     }
 
-    /// An instance more, or one less.
+    /// Counts an added or removed instance.
     pub(super) fn count_instance(&mut self, service: &Service, added: bool) {
         step(&mut self.instances, 1, added);
         step(&mut self.octets, size::of_instance(service), added);
     }
 
-    /// A tag that a service begins to have, or has no more.
+    /// Counts a tag that a service gained or lost.
     pub(super) fn count_tag(&mut self, tag: &str, added: bool) {
         step(&mut self.octets, size::of_tag(tag), added);
     }
 
-    /// A check more, or one less.
+    /// Counts an added or removed check.
     pub(super) fn count_check(&mut self, check: &CheckEntry, added: bool) {
         let figure = match check.check.status {
             Status::Passing => &mut self.passing,
@@ -49,12 +50,12 @@ impl Tally {
         step(&mut self.octets, size::of_check(&check.check), added);
     }
 
-    /// A doubted node more, or one less.
+    /// Counts a node whose unreachable mark was set or cleared.
     pub(super) fn count_doubted(&mut self, added: bool) {
         step(&mut self.doubted, 1, added);
     }
 
-    /// What another one counted comes to this one.
+    /// Adds the totals of `other`.
     pub(super) fn add(&mut self, other: Self) {
         self.instances += other.instances;
         self.passing += other.passing;

@@ -1,4 +1,4 @@
-//! The changes of the catalog that people want to look back on.
+//! The catalog changes that the history records.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub(crate) enum Transition {
     Instance(Arc<Node>, Versions<Service>),
     /// A check of this node, or of this instance on it.
     Check(NodeName, Option<Arc<Service>>, Versions<CheckEntry>),
-    /// This node is doubted now, or no longer.
+    /// The node's unreachable mark was set or cleared.
     Doubt(NodeName, bool),
 }
 
@@ -33,7 +33,7 @@ impl<T> Versions<T> {
         }
     }
 
-    /// Gives the version after the change, or else the last one.
+    /// Returns the version after the change, or the one before it for a removal.
     pub(crate) fn newest(&self) -> Option<&T> {
         self.after.as_deref().or(self.before.as_deref())
     }

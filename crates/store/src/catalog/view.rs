@@ -1,7 +1,7 @@
-//! The views of nodes and instances for DNS.
+//! The DNS views of nodes and instances.
 //!
-//! Owns which addresses, target, weight and standing an instance has; `subset` keeps the views in
-//! order, `publish` decides when to make new ones.
+//! This module determines an instance's addresses, SRV target, weight and health. `subset` keeps
+//! the views sorted, and `publish` decides when to rebuild them.
 
 use std::cmp::Ordering;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,7 +14,7 @@ use super::rdata;
 /// The view of a node for DNS.
 #[derive(Debug)]
 pub struct NodeView {
-    /// Name in registered spelling.
+    /// The name as it was registered.
     pub name: NodeName,
     /// The name's labels in wire format, without the root; `None` where they cannot be encoded.
     pub labels: Option<Box<[u8]>>,
@@ -24,7 +24,7 @@ pub struct NodeView {
     pub v6: Option<Ipv6Addr>,
     /// Address for ANY and for the glue of SRV: `lan_ipv6`, else `lan_ipv4`, else the address.
     pub any: Option<IpAddr>,
-    /// The address when it is a host name: labels in wire format with the root, in registered case.
+    /// The address if it is a host name, in wire format with the root and in its registered case.
     pub host: Option<Box<[u8]>>,
     /// RDATA of one TXT record per metadata pair (RFC 1464 `key=value`), already split into
     /// character-strings.
@@ -44,7 +44,7 @@ pub enum Target {
     Host(Box<[u8]>),
 }
 
-/// Which address records an instance can give. The order is that of `Eligible::instances`.
+/// The address records that an instance has. The order is that of `Eligible::instances`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// Only A.
@@ -64,36 +64,36 @@ pub struct InstanceView {
     pub node: Arc<NodeView>,
     /// Its id.
     pub id: ServiceId,
-    /// Its tags in registered spelling.
+    /// Its tags as they were registered.
     pub tags: Arc<[Arc<str>]>,
     /// Address for A.
     pub v4: Option<Ipv4Addr>,
     /// Address for AAAA.
     pub v6: Option<Ipv6Addr>,
-    /// What SRV points to.
+    /// The SRV target.
     pub target: Target,
     /// Port.
     pub port: u16,
-    /// The weight that its state calls for.
+    /// The weight for its current status.
     pub weight: u16,
-    /// Whether any check of it or of its node warns.
+    /// Whether any check of the instance or its node has a warning.
     pub warning: bool,
-    /// Whether its node is doubted: see [`super::NodeEntry::doubted`].
+    /// Whether its node is marked unreachable: see [`super::NodeEntry::doubted`].
     pub doubted: bool,
 }
 
-/// The reason why a registered instance is in no answer.
+/// Why a registered instance is excluded from answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exclusion {
     /// A check is critical.
     Critical,
     /// It or its node is in maintenance.
     Maintenance,
-    /// No message could carry its record.
+    /// Its record cannot be encoded in a DNS message.
     Unencodable,
 }
 
-/// Whether an instance may be answered.
+/// The view of an instance, or the reason why it is excluded from answers.
 pub type Eligibility = Result<Arc<InstanceView>, Exclusion>;
 
 impl NodeView {
@@ -124,9 +124,10 @@ impl NodeView {
 }
 
 impl InstanceView {
-    /// Makes the view of an instance that a prepared query has selected.
+    /// Builds the view of an instance that a prepared query selected.
     ///
-    /// Only its weight tells that a check `warns`: the query has decided about health and doubts.
+    /// `warns` only affects the weight, because the query has already filtered by health and
+    /// reachability.
     ///
     /// # Errors
     /// [`Exclusion::Unencodable`].
@@ -138,7 +139,7 @@ impl InstanceView {
         Ok(view)
     }
 
-    /// Which address records it can give.
+    /// Returns which address records the instance has.
     pub fn family(&self) -> Family {
         match (self.v4, self.v6) {
             (Some(_), None) => Family::V4,
@@ -148,7 +149,7 @@ impl InstanceView {
         }
     }
 
-    /// Address for ANY and for the glue of SRV; `None` for a host name.
+    /// Returns the address for ANY and for SRV glue, or `None` for a host name.
     pub fn any(&self) -> Option<IpAddr> {
         match &self.target {
             Target::V4(ip) => Some(IpAddr::V4(*ip)),
@@ -158,7 +159,7 @@ impl InstanceView {
         }
     }
 
-    /// The host name that its address is, in wire format with the root.
+    /// Returns the address if it is a host name, in wire format with the root.
     pub fn host(&self) -> Option<&[u8]> {
         match &self.target {
             Target::Host(host) => Some(host),
@@ -167,7 +168,7 @@ impl InstanceView {
         }
     }
 
-    /// Order by address within one family.
+    /// Compares by address within one family.
     pub(super) fn compare_address(&self, other: &Self) -> Ordering {
         let by_ip = (self.v4, self.v6).cmp(&(other.v4, other.v6));
         by_ip.then_with(|| match self.family() {
@@ -176,8 +177,8 @@ impl InstanceView {
         })
     }
 
-    /// As [`Self::compare_address`], but by the IPv4 address alone where there are two: members of
-    /// a family that are equal in this give an equal record.
+    /// Like [`Self::compare_address`], but compares dual-stack instances by IPv4 address only.
+    /// Members of a family that compare equal produce an equal record.
     pub(super) fn compare_record(&self, other: &Self) -> Ordering {
         match self.family() {
             Family::Both => self.v4.cmp(&other.v4),
@@ -185,7 +186,7 @@ impl InstanceView {
         }
     }
 
-    /// Order of `Eligible::instances`.
+    /// Compares in the order of `Eligible::instances`.
     pub(super) fn compare(&self, other: &Self) -> Ordering {
         (self.family(), self.warning)
             .cmp(&(other.family(), other.warning))
@@ -210,7 +211,7 @@ fn folded(host: Option<&[u8]>) -> impl Iterator<Item = u8> {
     octets.map(u8::to_ascii_lowercase)
 }
 
-/// The addresses of a node or service for each type of question.
+/// The addresses of a node or service for each query type.
 struct Addresses {
     v4: Option<Ipv4Addr>,
     v6: Option<Ipv6Addr>,
@@ -246,7 +247,7 @@ fn v6_of(address: &Address) -> Option<Ipv6Addr> {
     }
 }
 
-/// Makes the view of an instance without a critical check.
+/// Builds the view of an instance that has no critical check.
 pub(super) fn instance_view(
     node: &Arc<NodeView>,
     doubted: bool,
@@ -264,7 +265,7 @@ pub(super) fn instance_view(
             .alias()
             .map_or(Target::Node, |host| Target::Host(host.into())),
     };
-    // What the service leaves open is its node's; a host name leaves nothing open.
+    // Only a service without an address inherits the node's; one with a host name does not.
     let from_node = service.address.is_none();
     let view = InstanceView {
         id: service.id.clone(),

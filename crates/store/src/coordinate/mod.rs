@@ -1,4 +1,4 @@
-//! The coordinates of nodes. A coordinate goes with its node, and follows it to a new name.
+//! The network coordinates of nodes. A coordinate is removed and renamed with its node.
 
 use std::time::Duration;
 
@@ -10,25 +10,25 @@ use super::change::{At, Names};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{Row, Table, Value};
 
-/// Kind of the operation, and number of the table. Snapshots have its rows with their nodes.
+/// The operation kind and the table number. Snapshots store the rows with their nodes.
 pub(super) const KIND: u16 = 3;
 
-/// Locations by the name of their node, in lower case.
+/// Coordinates by lowercase node name.
 pub type Coordinates = Table<KIND, Location>;
 
-/// Where a node is in the network.
+/// A node and its network coordinate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Location {
     /// The node.
     pub node: NodeName,
-    /// Its coordinate, kept as it is and never computed with while applying.
+    /// Its coordinate. Stored as received; applying a command never computes with it.
     pub coordinate: Coordinate,
 }
 
 impl Value for Location {}
 
 impl super::State {
-    /// Gives a function that estimates the round-trip time from `origin` to a node.
+    /// Returns a function that estimates the round-trip time from `origin` to a node.
     pub fn round_trips(&self, origin: &NodeName) -> Option<impl Fn(&NodeName) -> Option<Duration>> {
         let place = |node: &NodeName| Some(self.coordinates.of(node)?.value.coordinate);
         let origin = place(origin)?;
@@ -37,12 +37,12 @@ impl super::State {
 }
 
 impl Coordinates {
-    /// Finds the location of a node.
+    /// Returns the coordinate of a node.
     pub fn of(&self, node: &NodeName) -> Option<&Row<Location>> {
         self.get(&key(node))
     }
 
-    /// Names the location of a node, for a long poll.
+    /// Returns the scope of one node's coordinate, for a blocking query.
     pub fn scope_of(node: &NodeName) -> Names {
         Self::one(&key(node))
     }
@@ -52,7 +52,7 @@ impl Coordinates {
             let is_known = self
                 .of(&node)
                 .is_some_and(|row| row.value.coordinate == coordinate);
-            // A node may go while its coordinate is on the way.
+            // The node may have been removed while its coordinate was in flight.
             if let Some(entry) = catalog.node(&node)
                 && !is_known
             {
@@ -68,6 +68,7 @@ impl Coordinates {
                 if let Some(row) = self.of(from) {
                     self.locate(to.clone(), row.value.coordinate, at);
                 }
+                // A change of letter case keeps the same key, which must not be removed.
                 if from != to {
                     self.remove(&key(from), at);
                 }
@@ -81,8 +82,8 @@ impl Coordinates {
     }
 }
 
-/// Snapshots have coordinates with their nodes, as before they had a table, so that earlier builds can
-/// read a snapshot during an upgrade.
+/// Snapshots store coordinates with their nodes, as they did before this table existed, so that
+/// earlier builds can read a snapshot during an upgrade.
 impl NodeAnnex for Coordinates {
     fn put_head(&self, fields: &mut Record<'_>) {
         fields.required(&(self.changed, self.removed));

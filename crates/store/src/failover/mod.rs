@@ -1,7 +1,7 @@
-//! The datacenters that each service's name fails over to. A row outlives the instances of its service.
+//! The failover datacenters of each service name. A row outlives the instances of its service.
 //!
-//! Registrations bring the value in their metadata. The server that takes one adds an operation for this
-//! table to its command, so that the table begins only once all servers have it.
+//! Registrations carry the value in their metadata. The server that accepts one adds an operation
+//! for this table to the command, so the table is only used once all servers support it.
 //!
 //! **Invariant**: there are at most [`ROWS_MAX`] rows.
 
@@ -13,15 +13,16 @@ use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
 use super::{Command, Operation as AnyOperation, txn};
 
-/// Kind of the operation, and number of the table.
+/// The operation kind and the table number.
 pub(super) const KIND: u16 = 24;
-/// Most rows. A further one replaces the oldest, if possible one of a service without instances.
+/// Maximum number of rows. A new row evicts the oldest, preferring services without instances.
 pub const ROWS_MAX: usize = 4_096;
 
-/// The newest value for each name in lower case. An empty one has turned the failover off.
+/// The latest value for each lowercase service name. An empty value means that failover was turned
+/// off.
 pub type Failovers = Table<KIND, Failover>;
 
-/// Tells that an instance is about to be registered with this value.
+/// Records that an instance is about to be registered with this failover value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     node: NodeName,
@@ -41,8 +42,8 @@ impl Operation {
         })
     }
 
-    /// Whether the instance has the value already. Agents repeat it with each change of a check, which
-    /// must not undo the newer value of another instance.
+    /// Returns whether the instance already has this value. Agents resend it with every check
+    /// change, which must not undo a newer value from another instance.
     fn is_repeated(&self, catalog: &Catalog) -> bool {
         let known = catalog
             .node(&self.node)
@@ -55,7 +56,7 @@ impl Operation {
     }
 }
 
-/// Puts an operation before the others of `command` for each registration that names a failover.
+/// Prepends a failover operation to `command` for each registration that specifies a failover.
 pub fn with_policies(mut command: Command) -> Command {
     let mut found = Vec::new();
     for operation in &command.operations {
@@ -75,12 +76,13 @@ pub fn with_policies(mut command: Command) -> Command {
     let found = found
         .into_iter()
         .map(|it| AnyOperation::Failover(Box::new(it)));
+    // They must come first, so that they compare against the instance as it was before.
     command.operations.splice(..0, found);
     command
 }
 
 impl Failovers {
-    /// Lists the names that fail over.
+    /// Iterates over the names that have failover enabled.
     pub fn in_force(&self) -> impl Iterator<Item = (&str, &Failover)> {
         let rows = self.list("").map(|(name, row)| (name, &row.value));
         rows.filter(|(_, failover)| !failover.is_empty())

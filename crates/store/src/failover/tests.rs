@@ -1,4 +1,4 @@
-//! The table through a writer, with each command in its stored form.
+//! Tests of the table through a writer, with each command encoded and decoded.
 
 use herald_types::{Address, Meta, Node, Service, Timestamp};
 
@@ -44,7 +44,7 @@ fn the_newest_value_counts_and_outlives_the_instances() {
     for (operation, expected) in [
         (register("a", "Web", Some("dc2")), "web=dc2"),
         (register("b", "web", Some("dc3,dc2")), "web=dc3,dc2"),
-        // An agent tells its instance again.
+        // An agent resends its instance.
         (register("a", "Web", Some("dc2")), "web=dc3,dc2"),
         (register("c", "web", None), "web=dc3,dc2"),
         (register("d", "web", Some("no name")), "web=dc3,dc2"),
@@ -77,7 +77,7 @@ fn an_older_server_gets_the_registration_alone() {
 fn a_full_table_drops_a_name_without_instances_first() {
     let (mut writer, _) = open_server();
     apply(&mut writer, register("kept", "kept", Some("dc2")));
-    // One id: each registration replaces the instance of the service before.
+    // All use one ID, so each registration replaces the previous service's instance.
     for number in 0..ROWS_MAX {
         apply(
             &mut writer,

@@ -1,4 +1,4 @@
-//! One entry of the history, and which entries a change of the catalog leaves.
+//! A history entry, and how catalog changes map to entries.
 
 use std::net::SocketAddr;
 
@@ -11,14 +11,14 @@ use self::word::{ALIVE, DOUBTED, FAILED, LEFT, MAINTENANCE, REACHABLE};
 use crate::catalog::{CheckEntry, Transition, Versions};
 use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 
-/// Most octets of each text of an entry.
+/// Maximum bytes of each string in an entry.
 const TEXT_OCTETS_MAX: usize = 256;
 
-/// The states in [`Entry::from`] and [`Entry::to`] that are no status of a check.
+/// The values of [`Entry::from`] and [`Entry::to`] that are not check statuses.
 pub mod word {
     /// A node or an instance is in maintenance, or drained.
     pub const MAINTENANCE: &str = "maintenance";
-    /// A member answers.
+    /// The member is alive.
     pub const ALIVE: &str = "alive";
     /// Gossip has declared a member dead.
     pub const FAILED: &str = "failed";
@@ -26,22 +26,22 @@ pub mod word {
     pub const LEFT: &str = "left";
     /// The servers cannot reach a member.
     pub const DOUBTED: &str = "doubted";
-    /// The servers reach a doubted member again.
+    /// The servers can reach a member again that was marked unreachable.
     pub const REACHABLE: &str = "reachable";
 }
 
-/// One change.
+/// One recorded change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Counts the entries of the cluster, from 1.
+    /// The entry's sequence number in the cluster, starting at 1.
     pub id: u64,
-    /// Position of its command in the log.
+    /// The log index of its command.
     pub index: Index,
-    /// When the leader took that command, by the leader's clock.
+    /// When the leader accepted the command, by the leader's clock.
     pub time: Timestamp,
-    /// What has changed.
+    /// The kind of change.
     pub kind: Kind,
-    /// The node that has changed, or on which something has.
+    /// The node that changed, or whose instance or check did.
     pub node: NodeName,
     /// The instance that has changed, or whose check has.
     pub instance: Option<(ServiceName, ServiceId)>,
@@ -51,7 +51,7 @@ pub struct Entry {
     pub from: Box<str>,
     /// The state after; empty if there is none.
     pub to: Box<str>,
-    /// The beginning of a check's output, the tags of an instance, or a leader's term.
+    /// The start of a check's output, the tags of an instance, or a leader's term.
     pub output: Box<str>,
 }
 
@@ -61,26 +61,26 @@ pub struct Entry {
 )]
 #[strum(serialize_all = "lowercase")]
 pub enum Kind {
-    /// A check has another status. The states are statuses, or `maintenance`.
+    /// A check changed status. The states are check statuses or `maintenance`.
     Status,
-    /// A node or an instance is new, or registered differently. The states are addresses.
+    /// A node or an instance was added or updated. The states are addresses.
     Registration,
     /// A node or an instance was removed. The state before is its address.
     Deregistration,
-    /// The agent of a node has joined, failed or left, or is doubted. The states are in [`word`].
+    /// A node's agent joined, failed, left or became unreachable. The states are in [`word`].
     Membership,
     /// A server has won an election. The states are names of servers.
     Leadership,
 }
 
 impl Entry {
-    /// Hands the entries of a transition to `add`, without id, index and time.
+    /// Passes the entries for a transition to `add`, with ID, index and time still unset.
     pub(super) fn describe(transition: &Transition, mut add: impl FnMut(Self)) {
         match transition {
             Transition::Node(versions) => Self::of_node(versions).into_iter().for_each(add),
             Transition::Instance(node, Versions { before, after }) => {
                 let (mut before, after) = (before.as_deref(), after.as_deref());
-                // An id that moves to another name leaves one service and enters another.
+                // An instance that changes its service name leaves one service and joins another.
                 if let Some(old) =
                     before.take_if(|old| after.is_none_or(|new| new.name != old.name))
                 {
@@ -114,7 +114,8 @@ impl Entry {
         entry.between(before, leader.as_str(), &format!("term {term}"))
     }
 
-    /// A node leaves no entry for other metadata: each agent sends that after it has joined.
+    /// Returns the entry for a node change. Metadata changes are skipped, since every agent sends
+    /// one after joining.
     fn of_node(versions: &Versions<Node>) -> Option<Self> {
         let (before, after) = (versions.before.as_deref(), versions.after.as_deref());
         let node = versions.newest()?;
@@ -141,7 +142,7 @@ impl Entry {
             self.kind = Kind::Membership;
             return Some(self.between(before.map_or("", state), after.map_or(LEFT, state), ""));
         }
-        // A passing check that comes or goes changes no health.
+        // Adding or removing a passing check does not change health.
         let mut both = before.into_iter().chain(after);
         if both.all(|check| check.status == Status::Passing) {
             return None;
@@ -177,7 +178,7 @@ impl Entry {
     }
 }
 
-/// Gives the address and the port at which an instance is reached.
+/// Returns the address and port of an instance.
 fn endpoint(node: &Node, service: &Service) -> String {
     let own = Some(&service.address).filter(|address| !address.is_none());
     let address = own.unwrap_or(&node.address);

@@ -1,10 +1,12 @@
-//! The newest changes of status, registration, membership and leadership, each with its time.
+//! Recent changes of status, registration, membership and leadership, with their timestamps.
 //!
-//! The leader puts the time into a command ([`stamp`](super::stored::stamp)), once all servers can read
-//! it. A command without a time leaves no entry.
+//! The leader adds a timestamp to a command ([`stamp`](super::stored::stamp)) once all servers can
+//! read it. A command without a timestamp leaves no entry.
 //!
-//! **Invariant**: there are at most [`ENTRIES_MAX`] entries, and each has a bounded size.
-//! **Invariant**: entries are in the order of the log. Their times are not, if the clocks of leaders differ.
+//! **Invariant**: there are at most [`ENTRIES_MAX`] entries, each of bounded size.
+//!
+//! **Invariant**: entries are in log order. Their timestamps may not be, if the clocks of leaders
+//! differ.
 
 mod entry;
 
@@ -21,24 +23,25 @@ use super::stored::{Decoder, StoredError};
 use super::table::{AnyTable, EntrySink};
 use herald_types::{Index, NodeName, Timestamp};
 
-/// Kind of the operation that gives a command its time, and number of the table.
+/// The kind of the operation that timestamps a command, and the table number.
 pub(super) const KIND_TIME: u16 = 22;
-/// Kind of the operation by which a leader names itself. A server that knows it keeps the history.
+/// The kind of the operation that records a new leader. Any server that knows this kind maintains
+/// the history.
 pub const KIND_LEAD: u16 = 23;
 
-/// Most entries; each further one replaces the oldest.
+/// Maximum number of entries. A new entry evicts the oldest.
 pub const ENTRIES_MAX: usize = 10_000;
 
 /// The entries, oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     entries: Vector<Arc<Entry>>,
-    /// The last leader with its term. Its entry may have gone.
+    /// The last leader and its term, retained even after its entry is evicted.
     leader: Option<(NodeName, u64)>,
 }
 
 impl History {
-    /// Names all entries, for a long poll.
+    /// Returns the scope of the whole history, for a blocking query.
     pub fn scope() -> Names {
         Names {
             table: KIND_TIME,
@@ -47,12 +50,13 @@ impl History {
         }
     }
 
-    /// Lists the entries, newest first.
+    /// Iterates over the entries, newest first.
     pub fn newest_first(&self) -> impl Iterator<Item = &Entry> {
         self.entries.iter().rev().map(AsRef::as_ref)
     }
 
-    /// Counts the entries. Once there is one, all servers of the cluster keep the history.
+    /// Returns the number of entries. If there are any, all servers of the cluster maintain the
+    /// history.
     pub fn count(&self) -> usize {
         self.entries.len()
     }
@@ -61,7 +65,7 @@ impl History {
         Entry::describe(transition, |entry| self.add(entry, time, at));
     }
 
-    /// Notes a leadership once, however often its leader has to propose that.
+    /// Records a leader's term once, however often the leader proposes it.
     pub(super) fn lead(&mut self, leader: (NodeName, u64), time: Timestamp, at: &mut At<'_>) {
         if self.leader.as_ref() == Some(&leader) {
             return;
@@ -81,7 +85,7 @@ impl History {
     }
 }
 
-/// In a snapshot, the leader stands behind the newest entry.
+/// In a snapshot, the leader is stored after the newest entry.
 impl AnyTable for History {
     fn number(&self) -> u16 {
         KIND_TIME

@@ -1,4 +1,4 @@
-//! The history through a writer, with each command in its stored form.
+//! Tests of the history through a writer, with each command encoded and decoded.
 
 use futures_util::FutureExt as _;
 
@@ -11,7 +11,7 @@ use crate::{Command, Operation, Outcome, Reader, Writer, open_server, snapshot, 
 struct Log {
     writer: Writer,
     reader: Reader,
-    /// The id of the last entry that a test has seen.
+    /// The ID of the last entry that the test has seen.
     seen: u64,
 }
 
@@ -33,7 +33,7 @@ impl Log {
         self.writer.apply(vec![(index, command)]).unwrap().remove(0)
     }
 
-    /// Applies an operation, and gives the entries that it leaves.
+    /// Applies an operation and returns the entries that it added.
     fn told(&mut self, operation: Operation) -> Vec<String> {
         self.apply([operation]);
         let state = self.reader.state();
@@ -88,7 +88,7 @@ fn check(id: &str, service: Option<&str>, status: Status, output: &str) -> Check
     }
 }
 
-/// Registers on the node `n`; the instance has the id `w`.
+/// Builds a registration on the node `n`. The instance has the ID `w`.
 fn put(service: Option<(&str, u16)>, checks: impl Into<Vec<Check>>) -> Operation {
     let service = service.map(|(service, port)| Service {
         port,
@@ -248,7 +248,7 @@ fn the_history_is_bounded_and_comes_back_from_a_snapshot() {
             .eq(state.history.newest_first())
     );
     assert_eq!(other.since("c"), 2_000);
-    // The entry of the last leader has gone, but not its name.
+    // The last leader's entry was evicted, but its name is still known.
     other.seen = 10_003;
     assert_eq!(
         other.told(Operation::Lead(name("b"), 2)),

@@ -1,9 +1,11 @@
-//! Keys with their values, their locks, and the lock-delays that are in force.
+//! The key/value store, with its locks and active lock-delays.
 //!
-//! A lock is advisory: it keeps other sessions from locking, and nobody from writing. A lock-delay is a
-//! row here, so that snapshots keep it; the leader ends it by a command when its time has run out.
+//! Locks are advisory: they stop other sessions from locking a key, but not from writing it. A
+//! lock-delay is stored as a row, so that snapshots include it. The leader removes it with a
+//! command once it has expired.
 //!
-//! **Invariant**: `locks` has a row for a key exactly while the entry names a session, which exists.
+//! **Invariant**: `locks` has a row for a key if and only if the key's entry names a session, and
+//! that session exists.
 
 mod operation;
 #[cfg(test)]
@@ -19,38 +21,39 @@ use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{AnyTable, Row, Table, Value, row_octets};
 use herald_types::Index;
 
-/// Kind of an [`Operation`].
+/// The kind of an [`Operation`].
 pub(super) const KIND: u16 = 16;
-/// Kind of the operation that ends lock-delays.
+/// The kind of the operation that expires lock-delays.
 pub(super) const KIND_END_DELAYS: u16 = 17;
 
-/// Entries by key. Tombstones keep a deletion from moving the index of other keys and prefixes.
+/// Entries by key. Tombstones stop a deletion from advancing the index of other keys and prefixes.
 pub type Entries = Table<16, Entry, 2_048>;
-/// Finds the keys of a session: a name is the session's id, followed by the key.
+/// An index of the keys that each session holds. A row's name is the session ID followed by the
+/// key.
 type Locks = Table<17, ()>;
-/// The lock-delays that are in force, by key, each with its whole length.
+/// Active lock-delays by key, each with its full duration.
 pub type LockDelays = Table<18, Duration>;
 
 /// The key/value store.
 #[derive(Clone, Debug, Default)]
 pub struct Keys {
-    /// The keys.
+    /// The entries by key.
     pub entries: Entries,
     locks: Locks,
-    /// The keys that nobody can lock yet.
+    /// The keys that cannot be locked yet.
     pub delays: LockDelays,
 }
 
-/// The content of a key.
+/// The value and metadata of a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
-    /// Index that created the key.
+    /// The index that created the key.
     pub create_index: Index,
     /// The value.
     pub value: Arc<[u8]>,
-    /// A number that only clients give a meaning.
+    /// A number that is opaque to the server.
     pub flags: u64,
-    /// Counts the acquisitions since the last write without the lock.
+    /// The number of lock acquisitions since the last plain write.
     pub lock_index: u64,
     /// The holder of the lock.
     pub session: Option<SessionId>,
@@ -68,23 +71,23 @@ impl Keys {
         self.entries.octets() + self.locks.octets() + self.delays.octets()
     }
 
-    /// Counts the locked keys.
+    /// Returns the number of locked keys.
     pub fn lock_count(&self) -> usize {
         self.locks.count()
     }
 
-    /// Lists the locked keys, each behind the id of its session.
+    /// Iterates over the locks as pairs of session ID and key.
     pub fn locks(&self) -> impl Iterator<Item = (&str, &str)> {
         let names = self.locks.list("");
         names.filter_map(|(name, _)| name.split_at_checked(uuid::fmt::Hyphenated::LENGTH))
     }
 
-    /// Names all locks, for a long poll.
+    /// Returns the scope of all locks, for a blocking query.
     pub fn scope_of_locks() -> Names {
         Locks::below("")
     }
 
-    /// Estimates by how many octets `operation` would make the entries grow.
+    /// Estimates how many bytes `operation` would add to the entries.
     pub fn growth(&self, operation: &Operation) -> u64 {
         let octets = operation.value.len();
         match self.entries.get(&operation.key) {
@@ -115,7 +118,7 @@ impl Keys {
         let lock_index = old.map_or(0, |row| row.value.lock_index);
         let (session, lock_index) = match operation.verb {
             Verb::Cas if index != operation.index => return Err(Refusal::StaleSet(key.clone())),
-            // As in Consul, a write without the lock makes the count of acquisitions begin again.
+            // As in Consul, a plain write resets the acquisition count.
             Verb::Set | Verb::Cas => (holder, 0),
             Verb::Lock if session.and_then(|id| sessions.find(id)).is_none() => {
                 return Err(Refusal::InvalidSession(operation.session));
@@ -137,7 +140,7 @@ impl Keys {
                 return Ok(());
             }
             Verb::DeleteTree => {
-                // The clone shares the rows, and stays as it is while they are removed.
+                // Iterate over a cheap clone, which is unaffected by the removals.
                 for (key, _) in self.entries.clone().list(key) {
                     self.replace(key, None, at);
                 }
@@ -156,7 +159,7 @@ impl Keys {
         Ok(())
     }
 
-    /// Releases or deletes the keys of a session that has ended, and begins their lock-delay.
+    /// Releases or deletes the keys of an invalidated session, and starts their lock-delays.
     pub(super) fn free(&mut self, session: &Session, at: &mut At<'_>) {
         let id = session.id.to_string();
         for (name, _) in self.locks.clone().list(&id) {
@@ -174,7 +177,8 @@ impl Keys {
         }
     }
 
-    /// Ends lock-delays. A repeated command does not end a later delay of the same key.
+    /// Expires lock-delays. The index check stops a retried command from expiring a later delay of
+    /// the same key.
     pub(super) fn end_delays(&mut self, delays: &[(Arc<str>, Index)], at: &mut At<'_>) {
         for (key, begun) in delays {
             if self.delays.get(key).map(|row| row.modify_index) == Some(*begun) {
@@ -183,7 +187,7 @@ impl Keys {
         }
     }
 
-    /// Writes or removes an entry, and keeps `locks` in line. An equal entry keeps its index.
+    /// Writes or removes an entry and updates `locks` to match. An unchanged entry keeps its index.
     fn replace(&mut self, key: &str, new: Option<Entry>, at: &mut At<'_>) {
         let old = self.entries.get(key).map(|row| &row.value);
         if old == new.as_ref() {
@@ -203,7 +207,7 @@ impl Keys {
     }
 }
 
-/// Compares a key with the demand of a verb that only reads.
+/// Checks the condition of a read-only verb against the key's current entry.
 fn expect(operation: &Operation, found: Option<&Row<Entry>>) -> Result<(), String> {
     let Operation { key, index, .. } = operation;
     let holder = found.and_then(|row| row.value.session);

@@ -1,4 +1,4 @@
-//! The operations on keys, their stored form, and the reasons to refuse one.
+//! KV operations, their stored encoding, and the errors with which they are rejected.
 
 use std::sync::Arc;
 
@@ -13,9 +13,9 @@ use crate::stored::{Decoder, Encoder, Stored, StoredError, numbered, record};
 #[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "kebab-case")]
 pub enum Verb {
-    /// Writes value and flags. A holder keeps the lock.
+    /// Writes value and flags. An existing lock is retained.
     Set,
-    /// Sets if the key has the operation's index; 0 demands a missing key.
+    /// Sets if the key has the operation's index; 0 requires a missing key.
     Cas,
     /// Sets and takes the lock, unless another session holds it.
     Lock,
@@ -33,32 +33,32 @@ pub enum Verb {
     GetOrEmpty,
     /// Reads all keys with a prefix.
     GetTree,
-    /// Demands that the key has the operation's index.
+    /// Requires that the key has the operation's index.
     CheckIndex,
-    /// Demands that the session holds the lock, or that the key is free if it names none.
+    /// Requires that the session holds the lock or, with no session, that the key is unlocked.
     CheckSession,
-    /// Demands a missing key.
+    /// Requires that the key does not exist.
     CheckNotExists,
 }
 
 impl Verb {
-    /// Whether it writes a value.
+    /// Returns whether the verb writes a value.
     pub fn sets(self) -> bool {
         matches!(self, Self::Set | Self::Cas | Self::Lock | Self::Unlock)
     }
 
-    /// Whether it can be refused for the state of its key.
+    /// Returns whether the verb can fail because of the key's current state.
     pub fn has_condition(self) -> bool {
         !matches!(self, Self::Set | Self::Delete | Self::DeleteTree)
     }
 
-    /// Whether it may change the state.
+    /// Returns whether the verb may change the state.
     pub fn writes(self) -> bool {
         self.sets() || matches!(self, Self::Delete | Self::DeleteCas | Self::DeleteTree)
     }
 }
 
-/// One operation on a key. A verb ignores the fields that it has no use for.
+/// An operation on a key. Each verb ignores the fields that it does not need.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
     /// The action.
@@ -71,32 +71,32 @@ pub struct Operation {
     pub flags: u64,
     /// The index that the key must have.
     pub index: Index,
-    /// The session as the caller wrote it; empty for none.
+    /// The session ID as the caller sent it; empty for none.
     pub session: Box<str>,
 }
 
-/// The reason why an operation on a key did not happen. Clients know the texts from Consul.
+/// Why a KV operation was rejected. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// The session does not exist.
     #[error("invalid session {0:?}")]
     InvalidSession(Box<str>),
-    /// A `cas` has lost.
+    /// A `cas` had a stale index.
     #[error("failed to set key {0:?}, index is stale")]
     StaleSet(Arc<str>),
-    /// A `delete-cas` has lost.
+    /// A `delete-cas` had a stale index.
     #[error("failed to delete key {0:?}, index is stale")]
     StaleDelete(Arc<str>),
     /// Another session holds the lock.
     #[error("failed to lock key {0:?}, lock is already held")]
     Held(Arc<str>),
-    /// The lock-delay of the last holder is in force.
+    /// The previous holder's lock-delay has not expired.
     #[error("failed to lock key {0:?} due to lock delay")]
     Delayed(Arc<str>),
     /// The session does not hold the lock.
     #[error("failed to unlock key {0:?}, lock isn't held, or is held by another session")]
     NotHeld(Arc<str>),
-    /// A `get` or a `check-…` does not find what it demands.
+    /// The condition of a `get` or `check-…` verb does not hold.
     #[error("{0}")]
     Unexpected(String),
 }

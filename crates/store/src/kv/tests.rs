@@ -1,4 +1,4 @@
-//! Keys, sessions and transactions through a writer and a reader, and beside a plain map.
+//! Tests of keys, sessions and transactions through a writer and a reader, and against a plain map.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +17,7 @@ use crate::{
     self as store, Command, Outcome, Reader, Reply, Writer, open_server, session, snapshot, stored,
 };
 
-/// A state whose log is written by hand. It has the node `n` with the check `c`.
+/// A store whose log the test writes directly. It starts with the node `n` and the check `c`.
 struct Store {
     writer: Writer,
     reader: Reader,
@@ -32,7 +32,7 @@ impl Store {
     }
 
     fn apply(&mut self, operation: impl Into<store::Operation>) -> Outcome {
-        // Every command takes the way through its stored form.
+        // Round-trip every command through its stored encoding.
         let command = Command::new(0, [operation]);
         let decoded = stored::decode(&stored::encode(&command)).unwrap();
         assert_eq!(decoded, command);
@@ -88,7 +88,7 @@ fn id(number: u8) -> SessionId {
     text.parse().unwrap()
 }
 
-/// Session 2 deletes its keys, session 3 has a lock-delay.
+/// Creates a session. Session 2 deletes its keys, and session 3 has a lock-delay.
 fn create(number: u8) -> session::Operation {
     session::Operation::Create(Box::new(Session {
         id: id(number),
@@ -114,7 +114,7 @@ fn on(verb: Verb, key: &str, session: u8) -> Operation {
     }
 }
 
-/// Has the sessions 1 to 3 hold the keys `1` to `3`.
+/// Returns a store in which sessions 1 to 3 hold the keys `1` to `3`.
 fn locked() -> Store {
     let mut store = Store::new();
     for number in 1..=3 {
@@ -127,7 +127,7 @@ fn locked() -> Store {
 #[test]
 fn a_lock_makes_every_transition_of_the_reference() {
     let mut store = locked();
-    // Verb and session; whether it is accepted and moves the index; holder and lock index afterwards.
+    // Columns: verb, session, accepted, index advances, then the resulting holder and lock index.
     for (verb, session, accepted, moves, after) in [
         (Verb::Unlock, 1, false, false, None),
         (Verb::Lock, 9, false, false, None),
@@ -207,7 +207,7 @@ fn a_snapshot_keeps_locks_and_lock_delays() {
     store.apply(on(Verb::Delete, "gone", 0));
     store.apply(session::Operation::End(id(3)));
     let begun = store.writer.applied();
-    // Every later release must read this file: add new ones beside it.
+    // Every later release must be able to read this file: add new files instead of changing it.
     let file =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/vectors/stored/locks.snapshot");
     assert_eq!(store.snapshot(), std::fs::read(file).unwrap());
@@ -218,7 +218,7 @@ fn a_snapshot_keeps_locks_and_lock_delays() {
         format!("{:?}", store.reader.state())
     );
     assert!(!restored.accepts(on(Verb::Lock, "1", 2)));
-    // The delay outlasts the key, and a command for an earlier delay.
+    // The delay survives deleting the key, and a command to expire an earlier delay.
     restored.apply(on(Verb::Delete, "3", 0));
     restored.apply(store::Operation::EndLockDelays(vec![(
         "3".into(),
@@ -287,7 +287,7 @@ fn a_failed_transaction_takes_back_its_changes_of_the_catalog_and_the_sessions_t
 
 const KEYS: [&str; 5] = ["a", "a/", "a/b", "ab", "b"];
 
-/// The keys as a plain map: value, holder, lock index, and the indexes of creation and change.
+/// The keys as a plain map of value, holder, lock index, and create and modify indexes.
 #[derive(Clone, Debug, Default)]
 struct Model {
     keys: BTreeMap<String, (u8, Option<u8>, u64, [u64; 2])>,
@@ -297,7 +297,7 @@ struct Model {
 
 #[derive(Clone, Debug)]
 enum Action {
-    /// Verb, key, session, and whether the operation names the key's present index.
+    /// Verb, key, session, and whether the operation uses the key's current index.
     Steps(Vec<(Verb, &'static str, u8, bool)>),
     Create(u8),
     End(u8),
@@ -310,7 +310,7 @@ impl Model {
         self.keys.get(key).map_or(0, |it| it.3[1])
     }
 
-    /// Gives the values that a step reads, or `None` if it fails.
+    /// Returns the values that a step reads, or `None` if it fails.
     fn step(&mut self, operation: &Operation, now: u64) -> Option<Vec<u8>> {
         let (key, by) = (&*operation.key, operation.value[0]);
         let old = self.keys.get(key).copied();
@@ -360,7 +360,8 @@ impl Model {
         });
     }
 
-    /// Carries out steps here and in `store`, and compares the failures and the values read.
+    /// Applies the steps to the model and to `store`, and compares the failures and the values
+    /// read.
     fn transact(&mut self, steps: &[(Verb, &str, u8, bool)], store: &mut Store) {
         let (mut next, now) = (self.clone(), store.writer.applied().next().0);
         let (mut operations, mut failed, mut read) = (Vec::new(), Vec::new(), Vec::new());
@@ -444,7 +445,8 @@ fn any_action() -> impl Strategy<Value = Action> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Also: an index never goes back, and a long poll wakes exactly if its index has moved.
+    /// Also checks that indexes never go backwards, and that a watcher wakes exactly when its index
+    /// advances.
     #[test]
     fn keys_behave_as_a_plain_map(actions in vec(any_action(), 1..60)) {
         let (mut model, mut store) = (Model::default(), Store::new());

@@ -1,8 +1,9 @@
-//! Prepared queries: by id, and by name or by the prefix of a template.
+//! Prepared queries, indexed by ID and by name or template prefix.
 //!
-//! The table knows what keeps queries apart and what ends them. Only the API reads their definitions.
+//! The table only knows the fields that identify a query and tie it to a session. Only the API
+//! decodes the definitions.
 //!
-//! **Invariant**: no two queries have one name in any case, and the session of a query is alive.
+//! **Invariant**: names are unique regardless of case, and a query's session exists.
 
 use std::sync::Arc;
 
@@ -15,22 +16,22 @@ use super::session::{SessionId, Sessions};
 use super::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 use super::table::{AnyTable, Row, Table, Value};
 
-/// Kind of the operations that write a query, and number of the table of queries.
+/// The kind of the operations that write a query, and the number of the query table.
 pub(super) const PUT: u16 = 20;
-/// Kind of the operation that deletes a query, and number of the table of names.
+/// The kind of the operation that deletes a query, and the number of the name table.
 pub(super) const DELETE: u16 = 21;
 
-/// Most queries of a datacenter.
+/// Maximum number of queries in a datacenter.
 pub const COUNT_MAX: u64 = 10_000;
-/// Longest name of a query, in octets. A template answers no longer name either.
+/// Maximum length of a query name, in bytes. Templates do not match longer names either.
 pub const NAME_OCTETS_MAX: usize = 512;
 
 /// All prepared queries.
 #[derive(Clone, Debug, Default)]
 pub struct Queries {
-    /// Queries by id in lower case, each with the index that created it.
+    /// Queries by lowercase ID, each with its create index.
     by_id: Table<PUT, (Query, Index)>,
-    /// Ids by name in lower case.
+    /// IDs by lowercase name.
     ids: Table<DELETE, Arc<str>>,
 }
 
@@ -39,25 +40,27 @@ pub struct Queries {
 pub struct Query {
     /// A UUID in lower case.
     pub id: Arc<str>,
-    /// The name, or the prefix of a template. A query that has a session needs none.
+    /// The name, or the prefix of a template. Optional for a query with a session.
     pub name: Arc<str>,
-    /// Whether it answers all names that begin with its own.
+    /// Whether the query matches all names that start with its own.
     pub is_template: bool,
-    /// The session whose end deletes it.
+    /// The session whose invalidation deletes the query.
     pub session: Option<SessionId>,
-    /// The whole definition, as the agent RPC encodes it.
+    /// The full definition, in the agent RPC encoding.
     pub definition: Arc<[u8]>,
-    /// The address that created it, against whose limit it counts. An update keeps it.
+    /// The address of the client that created the query and whose quota it counts against. Updates
+    /// preserve it.
     pub creator: Arc<str>,
 }
 
 /// A query with the index that created it.
 pub type QueryRow = Row<(Query, Index)>;
 
-/// One change of the queries.
+/// A change to the prepared queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
-    /// Adds a query, unless there are this many. The log has the limit, so that releases may differ in it.
+    /// Adds a query unless the given limit is reached. The limit is in the log, so that releases
+    /// may use different values.
     Create(Query, u64),
     /// Replaces the query that has the same id.
     Update(Query),
@@ -65,7 +68,7 @@ pub enum Operation {
     Delete(Arc<str>),
 }
 
-/// The reason why a query is not changed. Only append variants: servers send it to each other.
+/// Why a query operation was rejected. Sent between servers, so only append variants.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     /// No query has the id.
@@ -89,7 +92,8 @@ pub enum Refusal {
 }
 
 impl Query {
-    /// Whether a name leads to it. The empty name counts only for a template.
+    /// Returns whether the query can be looked up by name. An empty name only counts for a
+    /// template.
     pub fn is_named(&self) -> bool {
         self.is_template || !self.name.is_empty()
     }
@@ -100,27 +104,28 @@ impl Query {
 }
 
 impl Queries {
-    /// Names all queries, for a long poll.
+    /// Returns the scope of all queries, for a blocking query.
     pub fn scope() -> Names {
         Table::<PUT, ()>::below("")
     }
 
-    /// Counts the queries.
+    /// Returns the number of queries.
     pub fn count(&self) -> usize {
         self.by_id.count()
     }
 
-    /// Lists the queries by id.
+    /// Iterates over the queries in ID order.
     pub fn all(&self) -> impl Iterator<Item = &QueryRow> {
         self.by_id.list("").map(|(_, row)| row)
     }
 
-    /// Finds a query by its id, in any case.
+    /// Finds a query by ID, ignoring case.
     pub fn find(&self, id: &str) -> Option<&QueryRow> {
         self.by_id.get(&id.to_ascii_lowercase())
     }
 
-    /// Finds the query that has this name in any case, else the template with the longest prefix of it.
+    /// Finds the query with this name, ignoring case, or else the template with the longest
+    /// matching prefix.
     pub fn named(&self, name: &str) -> Option<&QueryRow> {
         if name.len() > NAME_OCTETS_MAX {
             return None;
@@ -176,7 +181,8 @@ impl Queries {
         Ok(())
     }
 
-    /// Deletes the queries of a session that ends. Queries are few, so they have no index by session.
+    /// Deletes the queries of an invalidated session. There are few queries, so they are not
+    /// indexed by session.
     pub(super) fn end_session(&mut self, session: SessionId, at: &mut At<'_>) {
         let queries = self.all().map(|row| &row.value.0);
         let bound = queries.filter(|query| query.session == Some(session));

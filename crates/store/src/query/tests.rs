@@ -1,4 +1,4 @@
-//! Queries through the writer: names, sessions, snapshots and the stored form.
+//! Tests of queries through the writer: names, sessions, snapshots and the stored encoding.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn create(query: Query) -> Operation {
     Operation::Create(query, 5)
 }
 
-/// Applies an operation; gives the text of its refusal, or none.
+/// Applies an operation and returns its error message, or an empty string.
 fn apply(writer: &mut Writer, operation: impl Into<store::Operation>) -> String {
     let index = Index(writer.applied().0 + 1);
     match &writer
@@ -191,7 +191,7 @@ fn operations_keep_their_stored_form() {
     ] {
         let command = Command::new(0, [operation]);
         let octets = stored::encode(&command);
-        // The head and the request's id stand before the operation, the checksum behind it.
+        // The header and request ID precede the operation, and the checksum follows it.
         assert_eq!(&octets[24..octets.len() - 4], expected);
         assert_eq!(stored::decode(&octets), Ok(command));
     }

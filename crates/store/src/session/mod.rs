@@ -1,8 +1,10 @@
-//! Sessions: the holders of locks. A session ends with its node and with each of its checks.
+//! Sessions, which hold locks. A session is invalidated when its node is removed or any of its
+//! checks fails.
 //!
-//! The time to live is not counted here: the leader does that, and ends a session by a command.
+//! TTLs are not tracked here: the leader does that, and invalidates an expired session with a
+//! command.
 //!
-//! **Invariant**: the node of a session exists, and so do its checks, none of which is critical.
+//! **Invariant**: a session's node and checks exist, and none of the checks is critical.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -17,11 +19,11 @@ use super::change::{At, Names};
 use super::stored::{Decoder, Encoder, Stored, StoredError, numbered, record, stored_as};
 use super::table::{AnyTable, Row, Table, Value, row_octets};
 
-/// Kind of an [`Operation`].
+/// The kind of an [`Operation`].
 pub(super) const KIND: u16 = 18;
 
 type ById = Table<19, Session, 1_024>;
-/// Finds the sessions that depend on a node or a check; see [`dependency`].
+/// An index of the sessions that depend on a node or a check; see [`dependency`].
 type Dependents = Table<23, (), 1_024>;
 
 /// All sessions.
@@ -35,65 +37,66 @@ pub struct Sessions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub struct SessionId(Uuid);
 
-/// A session. It never changes.
+/// A session. Immutable once created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
     /// Its id.
     pub id: SessionId,
     /// Its node, as the caller spelled it.
     pub node: NodeName,
-    /// Free text for people.
+    /// A human-readable name.
     pub name: Box<str>,
-    /// Time after its end in which nobody can lock the keys that it held.
+    /// How long the session's keys cannot be locked after it is invalidated.
     pub lock_delay: Duration,
-    /// The fate of those keys.
+    /// What happens to those keys on invalidation.
     pub behavior: Behavior,
-    /// Its time to live, and the text in which the caller gave it; zero never expires.
+    /// The TTL, and the string that the caller gave for it. Zero means that the session never
+    /// expires.
     pub ttl: (Duration, Box<str>),
-    /// The checks of the API's three lists, which mean the same: `Checks` …
+    /// The API's `Checks` list. The three lists are treated alike.
     pub checks: Vec<CheckId>,
-    /// … `NodeChecks` …
+    /// The API's `NodeChecks` list.
     pub node_checks: Vec<CheckId>,
-    /// … and `ServiceChecks`.
+    /// The API's `ServiceChecks` list.
     pub service_checks: Vec<CheckId>,
 }
 
-/// The fate of a session's keys when it ends.
+/// What happens to a session's keys when it is invalidated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Behavior {
-    /// They stay, without a holder.
+    /// The keys are unlocked.
     #[default]
     Release,
-    /// They are deleted.
+    /// The keys are deleted.
     Delete,
 }
 
-/// One change.
+/// A change to the sessions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {
     /// Adds a session.
     Create(Box<Session>),
-    /// Ends a session; a missing one is no error.
+    /// Invalidates a session. A missing session is not an error.
     End(SessionId),
 }
 
-/// The reason why a session is not created. Clients know the texts from Consul.
+/// Why a session was not created. The messages match Consul's.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
-    /// The catalog lacks its node.
+    /// The node is not in the catalog.
     #[error("Missing node registration")]
     MissingNode,
-    /// Its node lacks this check.
+    /// The node does not have this check.
     #[error("Missing check '{0}' registration")]
     MissingCheck(String),
-    /// This check would end it at once.
+    /// This check is critical, which would invalidate the session immediately.
     #[error("Check '{0}' is in critical state")]
     CriticalCheck(String),
 }
 
 impl SessionId {
-    /// Makes a new id.
+    /// Generates a random ID.
     pub fn random() -> Self {
         Self(Uuid::new_v4())
     }
@@ -120,7 +123,7 @@ impl Session {
         lists.into_iter().flatten()
     }
 
-    /// Lists its names in [`Dependents`].
+    /// Returns the session's row names in [`Dependents`].
     fn dependencies(&self) -> impl Iterator<Item = String> {
         let checks = self.all_checks().map(CheckId::as_str).chain([""]);
         checks.map(|check| format!("{}{}", dependency(&self.node, check), self.id))
@@ -137,12 +140,12 @@ impl Value for Session {
 }
 
 impl Sessions {
-    /// Names one session, or all, for a long poll.
+    /// Returns the scope of one session, or of all, for a blocking query.
     pub fn scope_of(id: Option<SessionId>) -> Names {
         id.map_or_else(|| ById::below(""), |id| ById::one(&id.to_string()))
     }
 
-    /// Names the sessions of a node, for a long poll.
+    /// Returns the scope of a node's sessions, for a blocking query.
     pub fn scope_of_node(node: &NodeName) -> Names {
         Dependents::below(&dependency(node, ""))
     }
@@ -153,17 +156,17 @@ impl Sessions {
         self.by_id.get(id.0.hyphenated().encode_lower(&mut buffer))
     }
 
-    /// Lists all sessions by id.
+    /// Iterates over all sessions in ID order.
     pub fn all(&self) -> impl Iterator<Item = &Row<Session>> {
         self.by_id.list("").map(|(_, row)| row)
     }
 
-    /// Lists the ids of a node's sessions, in order.
+    /// Returns the IDs of a node's sessions, in order.
     pub fn of_node(&self, node: &NodeName) -> Vec<SessionId> {
         self.depending_on(node, "")
     }
 
-    /// Counts the sessions.
+    /// Returns the number of sessions.
     pub fn count(&self) -> usize {
         self.by_id.count()
     }
@@ -211,10 +214,11 @@ impl Sessions {
         Some(session)
     }
 
-    /// Lists the sessions that a change of the catalog ends.
+    /// Returns the sessions that a catalog event invalidates.
     pub(super) fn ended_by(&self, event: &NodeEvent) -> Vec<SessionId> {
         match event {
             _ if self.count() == 0 => Vec::new(),
+            // Names compare case-insensitively, so this rename only changed the letter case.
             NodeEvent::Renamed { from, to } if from == to => Vec::new(),
             NodeEvent::Removed(node) | NodeEvent::Renamed { from: node, .. } => self.of_node(node),
             NodeEvent::CheckLost(node, check) => self.depending_on(node, check.as_str()),
@@ -230,9 +234,10 @@ impl Sessions {
     }
 }
 
-/// Gives the text before the ids of the sessions that depend on a check; the empty check is the node.
+/// Returns the row prefix of the sessions that depend on a check. An empty check stands for the
+/// node itself.
 fn dependency(node: &NodeName, check: &str) -> String {
-    // With the lengths, no pair of names is a prefix of another pair.
+    // Including the lengths ensures that no pair of names is a prefix of another pair.
     let lengths = (node.as_str().len(), check.len());
     format!("{}:{}:{node}{check}", lengths.0, lengths.1).to_ascii_lowercase()
 }

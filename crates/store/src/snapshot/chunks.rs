@@ -1,8 +1,8 @@
-//! The frames of a snapshot: a mark with the format, then chunks
-//! `{section u16, version u16, length u32, octets, crc32c u32}`, little endian.
+//! The framing of a snapshot: a magic number and the format, then chunks of the form
+//! `{section u16, version u16, length u32, payload, crc32c u32}`, little endian.
 //!
-//! The octets of a section's chunks, one after the other, are its entries: one may begin in a chunk
-//! and end in a later one, so that no chunk is longer than [`CHUNK_OCTETS_MAX`].
+//! The concatenated payloads of a section's chunks are its entries. An entry may span chunks, so
+//! that no chunk exceeds [`CHUNK_OCTETS_MAX`].
 
 use std::io::{self, Read};
 
@@ -10,23 +10,23 @@ use crate::stored::{Decoder, Encoder, Record, StoredError};
 
 use super::error::SnapshotError;
 
-/// How a snapshot begins.
+/// The magic number at the start of a snapshot.
 const MARK: [u8; 8] = *b"herald\x1aS";
-/// Format of the frames.
+/// The version of the framing.
 const FORMAT: u16 = 1;
 /// Version of every section.
 const VERSION: u16 = 1;
-/// Octets of a chunk before its own: section, version, length.
+/// Size of a chunk header: section, version and length.
 const HEAD_OCTETS: usize = 8;
-/// Octets of the checksum behind a chunk.
+/// Size of the checksum after a chunk.
 const CHECKSUM_OCTETS: usize = 4;
-/// Most octets of one chunk, without head and checksum.
+/// Maximum payload of a chunk, excluding header and checksum.
 const CHUNK_OCTETS_MAX: usize = 1 << 20;
 
-/// Number of a part of a snapshot. Sections come in ascending order; no number is used twice.
+/// A section number. Sections are written in ascending order, and numbers are never reused.
 pub(crate) type Section = u16;
 
-/// The last section: one entry that counts all others.
+/// The last section, whose single entry counts all other entries.
 pub(crate) const END: Section = u16::MAX;
 
 /// Collects entries into chunks.
@@ -74,7 +74,7 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
         Ok(())
     }
 
-    /// Writes what is left.
+    /// Writes the remaining entries and flushes the output.
     pub(super) fn finish(mut self) -> io::Result<()> {
         self.flush()?;
         self.out.flush()
@@ -102,13 +102,13 @@ impl<'a, W: io::Write> ChunkWriter<'a, W> {
     }
 }
 
-/// Takes chunks in and checks them.
+/// Reads and verifies chunks.
 #[derive(Debug)]
 pub(super) struct ChunkReader<'a, R> {
     input: &'a mut R,
-    /// Where the chunk in hand starts.
+    /// The offset of the current chunk.
     at: u64,
-    /// Octets read.
+    /// The number of bytes read so far.
     read: u64,
 }
 
@@ -120,7 +120,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
             read: 0,
         };
         let mark = match reader.array() {
-            // A file of another kind may be shorter than the mark.
+            // A file of another type may be shorter than the magic number.
             Err(SnapshotError::Cut { .. }) => return Err(SnapshotError::Foreign),
             mark => mark?,
         };
@@ -135,8 +135,8 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         Ok(reader)
     }
 
-    /// Adds the octets of the next chunk to `pending`, which is empty unless an entry of `section`
-    /// goes on in it. The section of the chunk.
+    /// Appends the next chunk's payload to `pending`, which is empty unless an entry of `section`
+    /// continues in that chunk. Returns the chunk's section.
     pub(super) fn next(
         &mut self,
         pending: &mut Vec<u8>,
@@ -162,7 +162,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         if found != expected {
             return Err(self.failed(StoredError::Checksum { expected, found }));
         }
-        // Only now: a damaged number shall not pass for a new one.
+        // Check these after the checksum, so that damage is not mistaken for a later release.
 
         newer("section of the snapshot", number, !is_known(number))?;
         newer("version of a section", version, version != VERSION)?;
@@ -180,7 +180,8 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         octets.map_err(|_| SnapshotError::Cut { octets: self.read })
     }
 
-    /// Grows `kept` as octets come, not as they are announced.
+    /// Appends `count` bytes to the buffer, which grows with the bytes received and not with the
+    /// declared length.
     fn octets(&mut self, count: usize, kept: &mut Vec<u8>) -> Result<(), SnapshotError> {
         let count = u64::try_from(count).unwrap_or(u64::MAX);
         let mut part = self.input.take(count);
@@ -193,7 +194,7 @@ impl<'a, R: Read> ChunkReader<'a, R> {
         Ok(())
     }
 
-    /// An entry in the chunk in hand is wrong.
+    /// Converts an error in the current chunk into a snapshot error.
     pub(super) fn failed(&self, cause: StoredError) -> SnapshotError {
         match cause {
             StoredError::Newer { what, number } => SnapshotError::Newer { what, number },

@@ -1,46 +1,46 @@
-//! Failures to read a snapshot.
+//! Errors from reading a snapshot.
 
 use std::io;
 
 use crate::change::Broken;
 use crate::stored::StoredError;
 
-/// Failure to read a snapshot. Nothing changed; the same octets fail again.
+/// A snapshot could not be read. Nothing changed, and the same input will fail again.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The octets cannot be had.
+    /// Reading the input failed.
     #[error("cannot read the snapshot: {0}")]
     Read(#[source] io::Error),
-    /// Something else than a snapshot.
+    /// The input is not a snapshot.
     #[error("this is no snapshot of the catalog")]
     Foreign,
-    /// Octets are missing at the end.
+    /// The input ends early.
     #[error("the snapshot is cut off after {octets} octets")]
     Cut {
-        /// How many there are.
+        /// The number of bytes that were read.
         octets: u64,
     },
-    /// A later release wrote it, and this one would understand it in part only.
+    /// A later release wrote the snapshot, and this one cannot fully understand it.
     #[error("the snapshot needs a later release of herald: {what} ({number})")]
     Newer {
         /// What this release does not know.
         what: &'static str,
-        /// Its number, or how many octets there are of it.
+        /// Its number, or its length in bytes.
         number: u64,
     },
-    /// The octets are not those that were written.
+    /// The bytes differ from those that were written.
     #[error("the snapshot is damaged in the chunk at octet {at}: {cause}")]
     Damaged {
-        /// Where the chunk starts.
+        /// The offset of the chunk.
         at: u64,
         /// What is wrong.
         #[source]
         cause: StoredError,
     },
-    /// Its entries contradict each other.
+    /// The entries contradict each other.
     #[error("the snapshot contradicts itself: {what}")]
     Broken {
-        /// The broken invariant.
+        /// The violated invariant.
         what: &'static str,
     },
 }
@@ -51,7 +51,7 @@ impl From<Broken> for SnapshotError {
     }
 }
 
-/// What is wrong with a snapshot that lacks something.
+/// The message for a snapshot whose entries do not match its end section.
 pub(crate) const SHORT: &str = "it does not hold what its end says";
 
 /// Failure to read an entry.

@@ -1,10 +1,11 @@
-//! Snapshots of a whole state as octets.
+//! Encodes and decodes snapshots of the whole state.
 //!
-//! A snapshot has the sections 1 to 3, a section for each later table that was used, and an end that
-//! counts the entries. Both ways it streams: beside the state, only a few chunks are in memory.
+//! A snapshot has sections 1 to 3 for the catalog, a section for each other table that has been
+//! used, and an end section with the entry counts. Both directions stream: besides the state, only
+//! a few chunks are in memory.
 //!
-//! **Invariant**: equal states have equal octets on every server, so the octets also tell whether two
-//! servers hold the same ([`State::digest`]).
+//! **Invariant**: equal states encode to equal bytes on every server, so the bytes also show
+//! whether two servers agree ([`State::digest`]).
 
 pub(super) mod chunks;
 pub(super) mod error;
@@ -24,13 +25,13 @@ use super::change::Broken;
 use super::first_sections::{self, Entry, EntryDecoder, StateBuilder};
 use super::stored::{Decoder, Stored as _};
 
-/// Lowest number of a table with a section of its own.
+/// The lowest number of a table that has its own section.
 const OWN_SECTION: Section = 16;
 
-/// Writes `state`. Many small writes are made into few: `out` needs no buffer.
+/// Writes a snapshot of `state`. Writes are batched, so `out` need not be buffered.
 ///
 /// # Errors
-/// Those of `out`; then what was written is no snapshot.
+/// Any error of `out`. The output is then not a valid snapshot.
 pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     let mut chunks = ChunkWriter::start(out)?;
     let mut counts = first_sections::write(state, &mut chunks)?;
@@ -45,11 +46,11 @@ pub fn write(state: &State, out: &mut impl io::Write) -> io::Result<()> {
     chunks.finish()
 }
 
-/// Reads the state that [`write()`] wrote, streaming, and no further than to its end. No reader sees
-/// it before [`Writer::install`](super::Writer::install).
+/// Reads a snapshot written by [`write()`], streaming and stopping at its end. Readers do not see
+/// the state until [`Writer::install`](super::Writer::install).
 ///
-/// One thread reads, checks and decodes, while this one makes a state of it; where the system has no
-/// thread to give, both are done by this one.
+/// A second thread reads, verifies and decodes while this one builds the state. If no thread can be
+/// spawned, this one does both.
 ///
 /// # Errors
 /// [`SnapshotError`].
@@ -86,10 +87,11 @@ pub(super) fn read_alone(input: &mut impl io::Read) -> Result<State, SnapshotErr
     reading.finish(decoded?)
 }
 
-/// Portions of entries that may wait to be built in, each those of one chunk.
+/// Maximum number of decoded batches, one per chunk, that may wait for the builder.
 const PORTIONS_MAX: usize = 4;
 
-/// Hands on the entries of the first sections while `hand_on` wants more; returns the later tables.
+/// Passes the catalog's entries to the callback until it returns false. Returns a state with the
+/// generic tables.
 fn decode(
     input: &mut impl io::Read,
     mut hand_on: impl FnMut(Vec<Entry>) -> bool,
@@ -116,6 +118,7 @@ fn decode(
                 EntryError::Broken(broken) => broken.into(),
             })?;
         }
+        // Retain a partial entry: it continues in the next chunk.
         let done = pending.len() - from.len();
         pending.drain(..done);
         let wanted = hand_on(std::mem::take(&mut decoding.portion));
@@ -129,11 +132,11 @@ fn decode(
 }
 
 impl State {
-    /// A number that servers with equal states agree on: same entries with same indexes, spellings
-    /// and position in the log. It takes about as long as to write a snapshot.
+    /// Returns a hash that is equal on servers with equal states: the same entries, indexes, letter
+    /// case and log index. Takes about as long as writing a snapshot.
     ///
     /// # Panics
-    /// Never: nothing is written to what could fail.
+    /// Never, since writing to the hasher cannot fail.
     pub fn digest(&self) -> u64 {
         let state = first_sections::comparable(self);
         let mut digest = Digest(Digest::OFFSET_BASIS);
@@ -142,7 +145,7 @@ impl State {
     }
 }
 
-/// FNV-1a over 64 bits: against mistakes, not against foes.
+/// A 64-bit FNV-1a hasher. It detects accidental differences and is not cryptographic.
 #[derive(Debug)]
 struct Digest(u64);
 

@@ -1,15 +1,17 @@
-//! Commands as octets, as the log and servers carry them.
+//! The stored encoding of commands, used in the log and between servers.
 //!
-//! Owns the stored form: `{format u16, kind u16, length u32, body, crc32c u32}`, little endian, and
-//! in the body the request id and then the operations, each with its own kind and length. `octets`
-//! has the rules by which values are written, `model` the fields of each type; `snapshot` writes
-//! with the same two.
+//! A frame is `{format u16, kind u16, length u32, body, crc32c u32}`, little endian. The body holds
+//! the request ID and then the operations, each with its own kind and length. `codec` defines how
+//! values are encoded and `model` lists the fields of each type. Snapshots use the same two.
 //!
-//! **Invariant**: equal commands have equal octets, on every server.
-//! **Invariant**: fields are only appended and numbers never used again. What is older reads, with
-//! defaults for what it lacks; what is newer than this release is [`StoredError::Newer`], never
-//! read in part.
-//! **Invariant**: nothing is allocated for what octets only announce, and none make it panic.
+//! **Invariant**: equal commands encode to equal bytes on every server.
+//!
+//! **Invariant**: fields are only appended and numbers are never reused. Older data decodes with
+//! defaults for its missing fields. Data from a later release fails with [`StoredError::Newer`] and
+//! is never partly read.
+//!
+//! **Invariant**: nothing is allocated based on a declared length alone, and no input causes a
+//! panic.
 
 mod model;
 mod octets;
@@ -22,38 +24,38 @@ use super::{Command, KIND_NEWEST, Operation};
 
 pub(super) use octets::{Decoder, Encoder, Record, Stored, numbered, record, stored_as};
 
-/// Format of the frame around a command.
+/// The version of the command frame.
 const FORMAT: u16 = 1;
-/// Octets before the body: format, kind, length.
+/// Size of the header: format, kind and length.
 const HEAD_OCTETS: usize = 8;
-/// Octets of the checksum behind the body.
+/// Size of the checksum after the body.
 const CHECKSUM_OCTETS: usize = 4;
 
-/// Failure to decode stored octets. Nothing changed; the same octets fail again.
+/// Stored bytes could not be decoded. Nothing changed, and the same input will fail again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoredError {
-    /// The octets are not those that were written.
+    /// The bytes differ from those that were written.
     #[error("checksum is {found:08x}, {expected:08x} was written: the octets are damaged")]
     Checksum {
-        /// What was written.
+        /// The stored checksum.
         expected: u32,
-        /// What the octets give.
+        /// The computed checksum.
         found: u32,
     },
-    /// A later release wrote it, and this one would understand it in part only.
+    /// A later release wrote the data, and this one cannot fully understand it.
     #[error("needs a later release of herald: {what} ({number})")]
     Newer {
         /// What this release does not know: a format, a kind, further fields.
         what: &'static str,
-        /// Its number, or how many octets there are of it.
+        /// Its number, or its length in bytes.
         number: u64,
     },
-    /// No release writes this.
+    /// The data is not valid in any release.
     #[error("malformed at octet {at}: {what}")]
     Malformed {
         /// What is wrong.
         what: &'static str,
-        /// Where, counted from the start.
+        /// The byte offset from the start.
         at: usize,
     },
 }
@@ -66,10 +68,10 @@ impl StoredError {
     }
 }
 
-/// The stored form of a command.
+/// Encodes a command.
 ///
 /// # Panics
-/// The command takes more than 4 GiB, which the bounds on requests rule out.
+/// If the command exceeds 4 GiB, which the limits on requests rule out.
 pub fn encode(command: &Command) -> Bytes {
     frame(command.kind(), |out| {
         out.raw(&command.request.to_le_bytes());
@@ -79,9 +81,9 @@ pub fn encode(command: &Command) -> Bytes {
     })
 }
 
-/// Puts `time` before the operations of a stored command, if the history records its kind.
+/// Inserts `time` before the operations of an encoded command, if the history records its kind.
 ///
-/// The operations are not decoded. Octets that are no command stay as they are.
+/// The operations are not decoded. Input that is not a valid command is returned unchanged.
 pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
     let opened = open(&command).ok();
     let parts = opened
@@ -98,11 +100,12 @@ pub fn stamp(command: Bytes, time: Timestamp) -> Bytes {
     })
 }
 
-/// Makes the frame around the body that `fill` writes.
+/// Builds a frame around the body that `fill` writes.
 fn frame(kind: u16, fill: impl FnOnce(&mut Encoder)) -> Bytes {
     let mut out = Encoder::default();
     out.raw(&FORMAT.to_le_bytes());
     out.raw(&kind.to_le_bytes());
+    // A placeholder for the length, which is only known once the body is written.
     out.raw(&[0; 4]);
     fill(&mut out);
     let mut octets = out.into_octets();
@@ -116,7 +119,7 @@ fn frame(kind: u16, fill: impl FnOnce(&mut Encoder)) -> Bytes {
     octets.into()
 }
 
-/// The command that `octets` are the stored form of.
+/// Decodes a command.
 ///
 /// # Errors
 /// [`StoredError`].
@@ -139,8 +142,8 @@ pub fn decode(octets: &[u8]) -> Result<Command, StoredError> {
     Ok(command)
 }
 
-/// Whether `octets` are a whole frame, of this release or a later one. The body is not read: that
-/// takes as long as [`decode`], and costs what it allocates.
+/// Checks that the input is an intact frame, from this release or a later one. Skips the body, to
+/// avoid the time and allocations of [`decode`].
 ///
 /// # Errors
 /// [`StoredError`], but never [`StoredError::Newer`].
@@ -151,7 +154,7 @@ pub fn verify(octets: &[u8]) -> Result<(), StoredError> {
     }
 }
 
-/// The kind and the body of a frame whose checksum is right and whose format is known.
+/// Verifies a frame's length, checksum, format and kind, and returns its kind and body.
 fn open(octets: &[u8]) -> Result<(u16, &[u8]), StoredError> {
     let mut head = Decoder::new(octets, 0);
     let [format, kind] = [head.array()?, head.array()?].map(u16::from_le_bytes);
@@ -173,13 +176,13 @@ fn open(octets: &[u8]) -> Result<(u16, &[u8]), StoredError> {
         let what = "no release writes format 0";
         return Err(StoredError::Malformed { what, at: 0 });
     }
-    // Only now: a damaged number shall not pass for a new one.
+    // Check these after the checksum, so that damage is not mistaken for a later release.
     known("format of a command", format, FORMAT)?;
     known("kind of a command", kind, KIND_NEWEST)?;
     Ok((kind, body))
 }
 
-/// Whether a number is one that this release knows.
+/// Fails if `number` is above `newest`, the highest that this release knows.
 pub(super) fn known(what: &'static str, number: u16, newest: u16) -> Result<(), StoredError> {
     if number > newest {
         return Err(StoredError::newer(what, number));
@@ -187,7 +190,7 @@ pub(super) fn known(what: &'static str, number: u16, newest: u16) -> Result<(), 
     Ok(())
 }
 
-/// The kind, then a record.
+/// Encoded as the kind followed by a record.
 impl Stored for Operation {
     fn put(&self, out: &mut Encoder) {
         self.kind().put(out);

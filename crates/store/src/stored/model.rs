@@ -1,8 +1,8 @@
-//! The stored form of the model: which fields each type has, in which order, and the numbers of
-//! its variants. What is here is for ever: see the invariants of `stored`.
+//! The stored encoding of the model: the order of each type's fields and the numbers of its
+//! variants. These must never change: see the invariants of `stored`.
 //!
-//! Reads whatever a type can hold, and judges no more: what one server has put into the log, every
-//! server must read.
+//! Decoding accepts every value that a type can hold and validates nothing more, because every
+//! server must be able to read what any server has put in the log.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -79,7 +79,7 @@ impl Stored for Meta {
     }
 }
 
-/// Octets with their length.
+/// Encoded as length-prefixed bytes.
 impl Stored for Rest {
     fn put(&self, out: &mut Encoder) {
         out.length(self.octets().len());

@@ -1,10 +1,11 @@
-//! How values are written as octets and read again.
+//! The binary encoding of values.
 //!
-//! - A whole number takes seven bits an octet, lowest first; the high bit says that more follow.
-//! - Text and lists have their length before them.
-//! - A record has its length before it and fields in a fixed order. Fields at its end that have
-//!   their default are left out: so a record that was written before a field came to be reads as
-//!   one in which it has its default. Octets after the last known field are of a later release.
+//! - An integer is a varint: seven bits per byte, lowest first, with the high bit set if more
+//!   follow.
+//! - Strings and lists are prefixed with their length.
+//! - A record is prefixed with its length and has its fields in a fixed order. Trailing fields with
+//!   default values are omitted, so a record written before a field existed decodes with that
+//!   field's default. Bytes after the last known field come from a later release.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use herald_types::{Index, Timestamp};
 
 use super::StoredError;
 
-/// Most octets of a whole number.
+/// Maximum length of a varint.
 const NUMBER_OCTETS_MAX: usize = 10;
 
-/// A value with a stored form.
+/// A value that has a stored encoding.
 pub(crate) trait Stored: Sized {
     /// Writes the value.
     fn put(&self, out: &mut Encoder);
@@ -29,8 +30,8 @@ pub(crate) trait Stored: Sized {
     fn take(from: &mut Decoder<'_>) -> Result<Self, StoredError>;
 }
 
-/// Stores a struct as a record of these fields, in this order. Each is `required`, or a `field` with
-/// a default. The text names octets that follow the last one.
+/// Encodes a struct as a record of these fields, in this order. Each is `required`, or a `field`
+/// with a default. The literal describes unknown trailing bytes in errors.
 macro_rules! record {
     ($type:ty, $beyond:literal { $($name:ident: $kind:ident,)* }) => {
         impl Stored for $type {
@@ -45,7 +46,7 @@ macro_rules! record {
     };
 }
 
-/// Stores a type in the form of another one, with a conversion each way.
+/// Encodes a type as another one, given a conversion in each direction.
 macro_rules! stored_as {
     ($type:ty, $form:ty, |$value:ident| $to:expr, $back:expr) => {
         impl Stored for $type {
@@ -61,7 +62,7 @@ macro_rules! stored_as {
     };
 }
 
-/// Stores the variants of an enum as these numbers.
+/// Encodes the variants of an enum as these numbers.
 macro_rules! numbered {
     ($type:ty, $what:literal: $($number:literal = $value:ident),*) => {
         impl Stored for $type {
@@ -83,35 +84,35 @@ macro_rules! numbered {
 
 pub(crate) use {numbered, record, stored_as};
 
-/// Collects the octets of values.
+/// A buffer that values are encoded into.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     octets: Vec<u8>,
 }
 
 impl Encoder {
-    /// What was written.
+    /// Returns the encoded bytes.
     pub(crate) fn into_octets(self) -> Vec<u8> {
         self.octets
     }
 
-    /// How much was written and not drained.
+    /// Returns the number of bytes written and not yet drained.
     pub(crate) fn len(&self) -> usize {
         self.octets.len()
     }
 
-    /// Gives away the first `count` octets.
+    /// Removes and returns the first `count` bytes.
     pub(crate) fn drain(&mut self, count: usize) -> Vec<u8> {
         let rest = self.octets.split_off(count.min(self.octets.len()));
         std::mem::replace(&mut self.octets, rest)
     }
 
-    /// Octets as they are.
+    /// Writes bytes without a length prefix.
     pub(crate) fn raw(&mut self, octets: &[u8]) {
         self.octets.extend_from_slice(octets);
     }
 
-    /// A record, whose fields `fill` writes.
+    /// Writes a record, whose fields `fill` writes.
     pub(crate) fn record(&mut self, fill: impl FnOnce(&mut Record<'_>)) {
         let start = self.octets.len();
         let mut record = Record {
@@ -120,13 +121,14 @@ impl Encoder {
         };
         fill(&mut record);
         let end = record.end;
+        // Drop trailing default fields, then insert the length, which is only known now.
         self.octets.truncate(end);
         let (length, count) = number_octets(widen(end - start));
         let length = length.into_iter().take(count);
         self.octets.splice(start..start, length);
     }
 
-    /// Length of a list whose elements follow.
+    /// Writes the length of a list whose elements follow.
     pub(super) fn length(&mut self, count: usize) {
         widen(count).put(self);
     }
@@ -138,7 +140,7 @@ impl Encoder {
         }
     }
 
-    /// Text, with its length.
+    /// Writes a length-prefixed string.
     pub(super) fn text(&mut self, text: &str) {
         self.length(text.len());
         self.raw(text.as_bytes());
@@ -169,18 +171,18 @@ fn number_octets(mut number: u64) -> ([u8; NUMBER_OCTETS_MAX], usize) {
 #[derive(Debug)]
 pub(crate) struct Record<'a> {
     out: &'a mut Encoder,
-    /// Where its last field ends that is not a default.
+    /// The end of the last field that cannot be omitted.
     end: usize,
 }
 
 impl Record<'_> {
-    /// A field that has no default.
+    /// Writes a field that has no default.
     pub(crate) fn required<T: Stored>(&mut self, value: &T) {
         value.put(self.out);
         self.end = self.out.len();
     }
 
-    /// A field that may be left out where it has its default.
+    /// Writes a field that is omitted if it and all later fields have their defaults.
     pub(crate) fn field<T: Stored + Default + PartialEq>(&mut self, value: &T) {
         value.put(self.out);
         if *value != T::default() {
@@ -189,34 +191,34 @@ impl Record<'_> {
     }
 }
 
-/// Gives values from octets.
+/// Decodes values from a byte slice.
 #[derive(Debug)]
 pub(crate) struct Decoder<'a> {
     rest: &'a [u8],
-    /// Where `rest` starts, for errors.
+    /// The offset of `rest` in the whole input, for errors.
     at: usize,
 }
 
 impl<'a> Decoder<'a> {
-    /// Reads `octets`, the first of which is number `at`.
+    /// Creates a decoder for a slice that starts at offset `at` of the whole input.
     pub(crate) fn new(octets: &'a [u8], at: usize) -> Self {
         Self { rest: octets, at }
     }
 
-    /// Whether all was read.
+    /// Returns whether all input has been read.
     pub(crate) fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// How much was not read yet.
+    /// Returns the number of unread bytes.
     pub(crate) fn len(&self) -> usize {
         self.rest.len()
     }
 
-    /// The next `count` octets.
+    /// Reads the next `count` bytes.
     ///
     /// # Errors
-    /// [`StoredError::Malformed`]: there are not as many.
+    /// [`StoredError::Malformed`] if the input is too short.
     pub(crate) fn octets(&mut self, count: usize) -> Result<&'a [u8], StoredError> {
         let Some((taken, rest)) = self.rest.split_at_checked(count) else {
             return Err(self.malformed("it ends too early"));
@@ -226,16 +228,17 @@ impl<'a> Decoder<'a> {
         Ok(taken)
     }
 
-    /// The next `N` octets.
+    /// Reads the next `N` bytes.
     ///
     /// # Errors
-    /// [`StoredError::Malformed`]: there are not as many.
+    /// [`StoredError::Malformed`] if the input is too short.
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], StoredError> {
         let octets = self.octets(N)?.try_into();
         octets.map_err(|_| self.malformed("it ends too early"))
     }
 
-    /// A record, whose fields `read` reads; `beyond` names octets after the last that it knows.
+    /// Reads a record whose fields `read` decodes. `beyond` describes unknown trailing bytes in the
+    /// error.
     ///
     /// # Errors
     /// [`StoredError`].
@@ -257,10 +260,11 @@ impl<'a> Decoder<'a> {
         })
     }
 
-    /// The next record with its length, if all of it is here.
+    /// Returns a decoder for the next record, including its length prefix, or `None` if the record
+    /// is incomplete.
     ///
     /// # Errors
-    /// [`StoredError::Malformed`]: its length is no number.
+    /// [`StoredError::Malformed`] if the length is not a valid varint.
     pub(crate) fn whole_record(&mut self) -> Result<Option<Decoder<'a>>, StoredError> {
         let head = self.rest.iter().take(NUMBER_OCTETS_MAX);
         let has_length = head.len() == NUMBER_OCTETS_MAX || head.clone().any(|o| o & 0x80 == 0);
@@ -277,7 +281,7 @@ impl<'a> Decoder<'a> {
         Ok(Some(Decoder::new(self.octets(whole)?, at)))
     }
 
-    /// A field that has no default.
+    /// Reads a field that has no default.
     ///
     /// # Errors
     /// [`StoredError`].
@@ -285,7 +289,7 @@ impl<'a> Decoder<'a> {
         T::take(self)
     }
 
-    /// A field that has its default where the record ends before it.
+    /// Reads a field, or returns its default if the record has ended.
     ///
     /// # Errors
     /// [`StoredError`].
@@ -296,20 +300,20 @@ impl<'a> Decoder<'a> {
         T::take(self)
     }
 
-    /// An error at this place.
+    /// Returns an error at the current offset.
     pub(crate) fn malformed(&self, what: &'static str) -> StoredError {
         StoredError::Malformed { what, at: self.at }
     }
 
-    /// A length in octets, or of a list whose elements take one octet at least: never more than
-    /// what is left.
+    /// Reads a length in bytes, or of a list whose elements take at least one byte each. It never
+    /// exceeds the remaining input.
     pub(super) fn length(&mut self) -> Result<usize, StoredError> {
         let length = usize::try_from(u64::take(self)?).ok();
         let length = length.filter(|length| *length <= self.len());
         length.ok_or_else(|| self.malformed("a length goes beyond the end"))
     }
 
-    /// Text.
+    /// Reads a length-prefixed string.
     ///
     /// # Errors
     /// [`StoredError::Malformed`].
@@ -331,6 +335,8 @@ impl Stored for u64 {
             let [octet] = from.array()?;
             let bits = u64::from(octet & 0x7f);
             let shifted = bits << place;
+            // Reject overflow and redundant zero bytes, so that each number has exactly one
+            // encoding.
             if shifted >> place != bits || (octet == 0 && place > 0) {
                 break;
             }
@@ -357,7 +363,7 @@ macro_rules! narrow {
 }
 narrow!(u16: "a number is greater than 65,535", u32: "a number has more than 32 bits");
 
-/// Octets as they are, without a length.
+/// Encoded as raw bytes, without a length.
 impl<const N: usize> Stored for [u8; N] {
     fn put(&self, out: &mut Encoder) {
         out.raw(self);
@@ -373,7 +379,7 @@ stored_as!(f64, [u8; 8], |it| it.to_le_bytes(), Self::from_le_bytes);
 stored_as!(Index, u64, |index| index.0, Self);
 stored_as!(Timestamp, u64, |time| time.0, Self);
 
-/// Octets with their length.
+/// Encoded as length-prefixed bytes.
 impl Stored for Arc<[u8]> {
     fn put(&self, out: &mut Encoder) {
         out.length(self.len());

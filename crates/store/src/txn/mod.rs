@@ -1,7 +1,9 @@
-//! Transactions: steps on keys and on the catalog that see each other, and happen all or not at all.
+//! Transactions: atomic sequences of steps on keys and on the catalog, in which each step sees the
+//! earlier ones.
 //!
-//! A transaction has no table. Each step is an operation of another one, with a condition before it and
-//! a result after it. Recursion: `State::apply` calls this module, which calls it for each step.
+//! Transactions have no table of their own. Each step checks a condition, applies an operation of
+//! another table and produces a result. Recursion: `State::apply` calls this module, which calls it
+//! back for each step.
 
 use std::sync::Arc;
 
@@ -15,7 +17,7 @@ use super::kv::{self, Entries, Entry, Verb};
 use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::{Changes, Operation, Row, State};
 
-/// Kind of the operation.
+/// The kind of the operation.
 pub(super) const KIND: u16 = 19;
 
 /// One operation of a transaction.
@@ -32,9 +34,9 @@ pub enum Step {
 pub struct CatalogStep {
     /// One of `get`, `set`, `cas`, `delete` and `delete-cas`.
     pub verb: Verb,
-    /// Names the entry.
+    /// Identifies the entry.
     pub entry: Deregistration,
-    /// The index that `cas` and `delete-cas` demand.
+    /// The index that `cas` and `delete-cas` require.
     pub index: Index,
     /// The content that `set` and `cas` write.
     pub registration: Option<Registration>,
@@ -43,23 +45,23 @@ pub struct CatalogStep {
 /// The result of one step.
 #[derive(Clone, Debug)]
 pub enum Found {
-    /// A key; with its value only if the step reads it.
+    /// A key. Its value is only included if the step reads it.
     Key(Arc<str>, Row<Entry>),
-    /// The keys with a prefix, in the entries as the step saw them.
+    /// A prefix, and the entries as the step saw them.
     Tree(Arc<str>, Entries),
-    /// An entry of the catalog, on its node as the step saw it.
+    /// A catalog entry, and its node as the step saw it.
     Catalog(Deregistration, Arc<NodeEntry>),
 }
 
-/// The results of a transaction. They may be large, so they stay on the server that applied it.
+/// The results of a transaction. They can be large, so they are not sent to other servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Results {
-    /// The results in their order; `None` in an outcome from another server.
+    /// The results in order; `None` in an outcome from another server.
     #[serde(skip)]
     pub found: Option<Vec<Found>>,
 }
 
-/// Outcomes are equal on all servers, with or without their results.
+/// Ignores the results, so that outcomes compare equal on all servers.
 impl PartialEq for Results {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -68,13 +70,13 @@ impl PartialEq for Results {
 
 impl Eq for Results {}
 
-/// The steps that failed: the place of each, from 0, and the reason.
+/// The zero-based position and the error message of each failed step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{} operations of the transaction failed", .0.len())]
 pub struct Refusal(pub Vec<(usize, String)>);
 
 impl Step {
-    /// Gives its action.
+    /// Returns the step's verb.
     pub fn verb(&self) -> Verb {
         match self {
             Self::Key(operation) => operation.verb,
@@ -84,10 +86,10 @@ impl Step {
 }
 
 impl State {
-    /// Gives the results that `steps` would have now, and changes nothing.
+    /// Returns the results that `steps` would have now, without changing the state.
     ///
     /// # Errors
-    /// Steps fail.
+    /// Fails if any step fails.
     pub fn try_out(&self, steps: Vec<Step>) -> Result<Results, Refusal> {
         let tried = apply(&mut self.clone(), steps, self, &mut Changes::default());
         tried.map_err(|stop| match stop {
@@ -97,8 +99,8 @@ impl State {
     }
 }
 
-/// Applies every step, also after one has failed: callers learn of all failures. The writer then rolls
-/// the state back.
+/// Applies every step, even after a failure, so that the caller learns of all failures. The writer
+/// then rolls the state back.
 pub(super) fn apply(
     state: &mut State,
     steps: Vec<Step>,
@@ -128,7 +130,8 @@ pub(super) fn apply(
     Err(Stop::Refused(Refusal(failures)))
 }
 
-/// Gives the operation that carries a step out, if it needs one. Keys test their own conditions.
+/// Checks a step's condition and returns the operation to apply, if any. KV operations check their
+/// own conditions.
 fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String> {
     let step = match step {
         Step::Key(operation) => return Ok(Some(operation.clone().into())),
@@ -158,7 +161,7 @@ fn operation_of(step: &Step, state: &State) -> Result<Option<Operation>, String>
     Ok(Some(operation.into()))
 }
 
-/// Gives the result of a step that has succeeded. Removals have none.
+/// Returns the result of a successful step. Removals have none.
 fn result_of(step: Step, state: &State) -> Option<Found> {
     let entries = &state.keys.entries;
     let kv::Operation { verb, key, .. } = match step {

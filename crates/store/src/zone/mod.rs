@@ -1,10 +1,13 @@
-//! The zone that other name servers transfer: its serial, its settings, and what recent serials held.
+//! The zone that secondaries transfer: its serial, its settings, and a journal of recent changes.
 //!
-//! The table is empty until a leader publishes the zone. From then on each command that changes a node
-//! or an eligible instance raises the serial by one, and leaves their former state in the journal.
+//! The table is empty until a leader publishes the zone. After that, each command that changes a
+//! node or an eligible instance increments the serial and records their previous state in the
+//! journal.
 //!
-//! **Invariant**: one serial has one content on all servers: it follows from the log alone.
-//! **Invariant**: the journal ends at the current serial and has no gaps. It is in no snapshot.
+//! **Invariant**: a serial has the same content on all servers, because it depends only on the log.
+//!
+//! **Invariant**: the journal ends at the current serial and has no gaps. Snapshots do not include
+//! it.
 
 mod revision;
 
@@ -21,26 +24,26 @@ use super::stored::{Decoder, Encoder, Stored, StoredError, record};
 use super::table::{Table, Value};
 use herald_types::Timestamp;
 
-/// Kind of the operation, and number of the table.
+/// The operation kind and the table number.
 pub const KIND: u16 = 25;
-/// Age in milliseconds above which a command leaves the journal.
+/// Maximum age of a journal entry, in milliseconds.
 const JOURNAL_MILLIS: u64 = 10 * 60 * 1_000;
-/// Most nodes and instances in the journal.
+/// Maximum number of nodes and instances in the journal.
 const JOURNAL_ENTRIES_MAX: usize = 65_536;
 
-/// A table with one row, which has no name.
+/// A table with a single row, whose name is empty.
 pub type Versions = Table<KIND, Version>;
 
 /// The published zone.
 #[derive(Clone, Debug, Default)]
 pub struct Zone {
     pub(super) version: Versions,
-    /// The time and the changes of each command that led to the current serial, oldest first.
+    /// The timestamp and changes of each command that led to the current serial, oldest first.
     journal: Vector<(Timestamp, Arc<[Former]>)>,
     entries: usize,
 }
 
-/// The serial of the zone, and the settings that its records follow.
+/// The zone's serial, and the settings that its records are built with.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
     /// The serial of the SOA record.
@@ -49,29 +52,29 @@ pub struct Version {
     pub settings: Arc<Settings>,
 }
 
-/// The part of the leader's `dns_config` that shapes the zone. Times are in seconds.
+/// The settings from the leader's `dns_config` that affect the zone. Times are in seconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Time between two refreshes of a secondary.
+    /// The interval at which a secondary refreshes the zone.
     pub refresh: u32,
     /// Time after which a secondary retries a failed refresh.
     pub retry: u32,
-    /// Time after which a secondary without a primary stops answering.
+    /// Time after which a secondary that cannot reach a primary stops answering.
     pub expire: u32,
     /// TTL of negative answers, and of the SOA record.
     pub negative_ttl: u32,
     /// TTL of the records of nodes.
     pub node_ttl: u32,
-    /// TTLs by name of a service, or by a prefix that ends in `*`.
+    /// TTLs by service name, or by a prefix that ends in `*`.
     pub service_ttl: BTreeMap<String, u32>,
     /// Whether instances with a warning are left out.
     pub only_passing: bool,
-    /// Most records of one name and type.
+    /// Maximum number of records per name and type.
     pub records_max: u16,
 }
 
 impl Settings {
-    /// Encodes the four times that end the RDATA of the SOA record (RFC 1035 §3.3.13).
+    /// Encodes the four timers at the end of the SOA RDATA (RFC 1035 §3.3.13).
     pub fn timers(&self) -> [[u8; 4]; 4] {
         [self.refresh, self.retry, self.expire, self.negative_ttl].map(u32::to_be_bytes)
     }
@@ -82,18 +85,18 @@ impl Settings {
 pub struct Serial(pub u32);
 
 impl Serial {
-    /// Gives the serial after this one.
+    /// Returns the next serial.
     #[must_use]
     pub fn next(self) -> Self {
         Self(self.0.wrapping_add(1))
     }
 
-    /// Whether it is less than half the range ahead of `other` (RFC 1982 §3.2).
+    /// Returns whether this serial is ahead of `other` by less than half the range (RFC 1982 §3.2).
     pub fn is_after(self, other: Self) -> bool {
         self.0.wrapping_sub(other.0).cast_signed() > 0
     }
 
-    /// Gives the later of two serials.
+    /// Returns the later of two serials.
     #[must_use]
     pub fn later(self, other: Self) -> Self {
         if other.is_after(self) { other } else { self }
@@ -101,12 +104,12 @@ impl Serial {
 }
 
 impl Zone {
-    /// Gives serial and settings; `None` until a leader has published the zone.
+    /// Returns the serial and settings, or `None` until a leader has published the zone.
     pub fn version(&self) -> Option<&Version> {
         self.version.get("").map(|row| &row.value)
     }
 
-    /// Gives all that differed at `serial`; `None` if the journal does not reach it.
+    /// Returns the changes since `serial`, or `None` if the journal does not reach back that far.
     pub fn since(&self, serial: Serial) -> Option<Revision> {
         let steps = self.version()?.serial.0.wrapping_sub(serial.0);
         let first = self.journal.len().checked_sub(steps.try_into().ok()?)?;
@@ -116,10 +119,10 @@ impl Zone {
         ))
     }
 
-    /// Begins the zone anew, at the serial of `version` or after the current one.
+    /// Resets the zone to the serial of `version`, or to the next serial if that is later.
     ///
-    /// The journal goes, so that each secondary takes the whole zone: its serial may come from another
-    /// history, as after a restore.
+    /// Clears the journal to force a full transfer, because a secondary's serial may come from a
+    /// different history, as after a restore.
     pub(super) fn publish(&mut self, mut version: Version, at: &mut At<'_>) {
         if let Some(current) = self.version() {
             version.serial = current.serial.next().later(version.serial);
@@ -128,7 +131,8 @@ impl Zone {
         (self.journal, self.entries) = (Vector::new(), 0);
     }
 
-    /// Raises the serial if the zone of the catalog `new` differs from that of `old` at `marks`.
+    /// Increments the serial if any of the dirty entries differs between the zones of `old` and
+    /// `new`.
     pub(super) fn revise(
         &mut self,
         (old, new): (&Catalog, &Catalog),

@@ -1,4 +1,4 @@
-//! The nodes and instances that an earlier serial of the zone had otherwise.
+//! The previous state of the nodes and instances that changed since an earlier serial.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use super::Settings;
 use crate::catalog::index::{InstanceView, NodeView, eligibility};
 use crate::catalog::{Catalog, Instance, Marks};
 
-/// The instances of one service by node and id; `None` for one that was not in the zone.
+/// The instances of one service by node and ID; `None` for one that was not in the zone.
 type Instances = BTreeMap<(NodeName, ServiceId), Option<Arc<InstanceView>>>;
 
 /// A node or an instance as it was before a command; `None` if it was not in the zone.
@@ -24,7 +24,8 @@ pub(super) enum Former {
 }
 
 impl Former {
-    /// Lists those of `marks` that the zone of `old` has otherwise than that of `new`.
+    /// Returns the previous state of the dirty entries that differ between the zones of `old` and
+    /// `new`.
     pub(super) fn list(
         old: &Catalog,
         new: &Catalog,
@@ -55,7 +56,7 @@ impl Former {
     }
 }
 
-/// The way back from the current serial to an earlier one.
+/// The changes to undo to get from the current serial back to an earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct Revision {
     nodes: BTreeMap<NodeName, Option<Arc<NodeView>>>,
@@ -63,7 +64,7 @@ pub struct Revision {
 }
 
 impl Revision {
-    /// Condenses the journal from some serial on: of each node and instance the oldest form counts.
+    /// Merges journal entries, keeping the oldest state of each node and instance.
     pub(super) fn condense<'a>(oldest_first: impl Iterator<Item = &'a Former>) -> Self {
         let mut all = Self::default();
         for former in oldest_first {
@@ -84,17 +85,17 @@ impl Revision {
         all
     }
 
-    /// Lists the nodes that differed, as they were.
+    /// Iterates over the changed nodes, as they were.
     pub fn nodes(&self) -> impl Iterator<Item = (&NodeName, Option<&NodeView>)> {
         self.nodes.iter().map(|(name, it)| (name, it.as_deref()))
     }
 
-    /// Lists the services that differed.
+    /// Iterates over the changed services.
     pub fn services(&self) -> impl Iterator<Item = &ServiceName> {
         self.services.keys()
     }
 
-    /// Gives the instances that a service had, from those that it has `now`.
+    /// Returns the instances that a service had, given those that it has `now`.
     pub fn undo(&self, service: &ServiceName, now: &[Arc<InstanceView>]) -> Vec<Arc<InstanceView>> {
         let Some(changed) = self.services.get(service) else {
             return now.to_vec();
@@ -107,7 +108,7 @@ impl Revision {
 }
 
 impl Settings {
-    /// Lists the instances of a service that are in the zone.
+    /// Returns the instances of a service that are in the zone.
     pub fn instances(&self, catalog: &Catalog, service: &ServiceName) -> Vec<Arc<InstanceView>> {
         let all = catalog
             .service(service)
@@ -122,12 +123,12 @@ impl Settings {
     }
 }
 
-/// Picks the parts of a node that its records are made of.
+/// Returns the fields of a node that its records are built from.
 fn addresses(node: &NodeView) -> impl PartialEq {
     (node.v4, node.v6, &node.host)
 }
 
-/// Picks the parts of an instance that its records are made of.
+/// Returns the fields of an instance that its records are built from.
 fn content(view: &InstanceView) -> impl PartialEq {
     let addresses = (view.v4, view.v6, &view.target, addresses(&view.node));
     (addresses, view.port, view.weight, &view.tags, view.doubted)

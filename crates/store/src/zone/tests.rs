@@ -1,4 +1,4 @@
-//! The serial and the journal through a writer, with each command in its stored form.
+//! Tests of the serial and the journal through a writer, with each command encoded and decoded.
 
 use herald_types::{Address, Check, CheckType, Index, Node, Service, Status};
 
@@ -51,7 +51,7 @@ fn command(operations: Vec<Operation>, millis: u64) -> Command {
     stored::decode(&stored::stamp(octets, Timestamp(millis))).unwrap()
 }
 
-/// Applies one command at a time; gives the serial then.
+/// Applies one command with the given timestamp and returns the resulting serial.
 fn apply(writer: &mut Writer, operations: Vec<Operation>, millis: u64) -> Option<u32> {
     let index = writer.applied().next();
     writer
@@ -60,7 +60,7 @@ fn apply(writer: &mut Writer, operations: Vec<Operation>, millis: u64) -> Option
     Some(writer.state().zone.version()?.serial.0)
 }
 
-/// Lists commands, each with the serial after it.
+/// Returns commands, each with the serial that it should produce.
 fn log() -> Vec<(Vec<Operation>, Option<u32>)> {
     use Status::{Critical, Passing, Warning};
     vec![

@@ -1,26 +1,27 @@
-//! The sets of characters that have a name in Go's regular expressions.
+//! The named character classes of Go's regular expressions.
 
 use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
-/// Gives the characters from `first` to `last`. Surrogates may be named, but occur in no text.
+/// Returns the class from `first` to `last`. The bounds may be surrogates, which never occur in a
+/// string.
 pub(super) fn range(first: u32, last: u32) -> ClassUnicode {
     let first = char::from_u32(first).unwrap_or('\u{e000}');
     let last = char::from_u32(last).unwrap_or('\u{d7ff}');
     ClassUnicode::new((first <= last).then(|| ClassUnicodeRange::new(first, last)))
 }
 
-/// Gives the set of `\d`, `\s` or `\w`, which have only ASCII characters.
+/// Returns the class for `\d`, `\s` or `\w`. These are ASCII-only.
 pub(super) fn perl(letter: char) -> Option<ClassUnicode> {
     match letter {
         'd' => posix("digit"),
-        // Unlike `[:space:]`, it lacks the vertical tab.
+        // Unlike `[:space:]`, this excludes the vertical tab.
         's' => Some(ascii(|byte| byte.is_ascii_whitespace())),
         'w' => posix("word"),
         _ => None,
     }
 }
 
-/// Gives the set of `[:name:]`.
+/// Returns the class for `[:name:]`.
 pub(super) fn posix(name: &str) -> Option<ClassUnicode> {
     Some(ascii(match name {
         "alnum" => |byte| byte.is_ascii_alphanumeric(),
@@ -41,7 +42,8 @@ pub(super) fn posix(name: &str) -> Option<ClassUnicode> {
     }))
 }
 
-/// Gives the set of `\p{name}`: a general category or a script. Names are matched loosely, as since Go 1.25.
+/// Returns the class for `\p{name}`: a general category or a script. Names match loosely, as in Go
+/// 1.25 and later.
 pub(super) fn unicode(name: &str) -> Option<ClassUnicode> {
     let is_name = |it: char| it.is_ascii_alphabetic() || "_- ".contains(it);
     if !name.chars().all(is_name) {
@@ -50,7 +52,7 @@ pub(super) fn unicode(name: &str) -> Option<ClassUnicode> {
     let parsed = |property| regex_syntax::parse(&format!(r"\p{{{property}={name}}}")).ok();
     match parsed("gc").or_else(|| parsed("sc"))?.into_kind() {
         HirKind::Class(Class::Unicode(class)) => Some(class),
-        // A set of one character, such as `Zl`, has become that character.
+        // The parser simplifies a one-character class, such as `Zl`, to a literal.
         HirKind::Literal(literal) => {
             let only = str::from_utf8(&literal.0).ok()?.chars().next()?;
             Some(range(only.into(), only.into()))

@@ -1,7 +1,8 @@
 //! Regular expressions with the syntax and meaning of Go's `regexp`, which is what Consul's users write.
 //!
-//! The `regex` crate reads another dialect: there `\w` covers Unicode, `[a&&b]` is an intersection and
-//! `[\w-.]` an error. So `parser` reads the expression, and only the matching is left to that crate's engine.
+//! The `regex` crate has a different dialect, in which `\w` covers Unicode, `[a&&b]` is an
+//! intersection and `[\w-.]` is an error. So `parser` parses the expression, and that crate's
+//! engine only does the matching.
 //!
 //! Source: <https://pkg.go.dev/regexp/syntax>.
 
@@ -12,23 +13,24 @@ mod tests;
 
 use regex_automata::meta::Regex;
 
-/// Most memory of one compiled expression, in bytes. `.{1000}` and `\pL{1,63}` fit.
+/// Maximum size of one compiled expression in bytes. `.{1000}` and `\pL{1,63}` fit.
 const MAX_COMPILED_BYTES: usize = 2 << 20;
-/// Deepest nesting of groups and repetitions. The engine's compiler recurses over them.
+/// Maximum nesting of groups and repetitions. The engine's compiler recurses over them.
 const MAX_DEPTH: usize = 64;
 
-/// A compiled regular expression. It matches anywhere, in time linear in the length of the text.
+/// A compiled regular expression. Matching is unanchored and linear in the length of the input.
 #[derive(Clone, Debug)]
 pub struct Pattern {
     regex: Regex,
-    /// Not the engine's count, which leaves out the group of `(a){0}`.
+    /// Stored separately because the engine's count omits the group in `(a){0}`.
     group_count: usize,
 }
 
-/// The text is not a regular expression, or exceeds a limit. Nothing changed.
+/// The expression is invalid or exceeds a limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
-    /// Go refuses it too. Holds the reason, and the text from the offending place on.
+    /// A syntax error that Go reports too. Holds the reason and the input from the offending
+    /// position.
     #[error("error parsing regexp: {0}: `{1}`")]
     Syntax(&'static str, String),
     /// Groups or repetitions nest too deeply.
@@ -66,12 +68,13 @@ impl Pattern {
         self.regex.is_match(text)
     }
 
-    /// Counts its groups, without the whole match.
+    /// Returns the number of capture groups, excluding the whole match.
     pub fn group_count(&self) -> usize {
         self.group_count
     }
 
-    /// Lists the first match in `text` and its groups; none without a match. An unused group is empty.
+    /// Returns the first match in `text` followed by its groups, or nothing if there is no match.
+    /// Unmatched groups are empty.
     pub fn groups<'t>(&self, text: &'t str) -> Vec<&'t str> {
         let mut captures = self.regex.create_captures();
         self.regex.captures(text, &mut captures);

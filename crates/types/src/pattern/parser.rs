@@ -1,12 +1,12 @@
-//! Parses Go's syntax of regular expressions into the tree that the engine compiles.
+//! Parses Go's regular expression syntax into the tree that the engine compiles.
 
 use regex_syntax::hir::{Capture, Class, ClassUnicode, Dot, Hir, Look, Repetition};
 
 use super::{MAX_DEPTH, PatternError, class};
 
-/// Largest count of a repetition, and largest product of nested ones, as in Go.
+/// Maximum repetition count, and maximum product of nested counts, as in Go.
 const MAX_REPEATS: u32 = 1_000;
-/// Characters of the expression that an error quotes.
+/// Number of characters of the expression that an error quotes.
 const QUOTED_CHARS: usize = 24;
 
 const BAD_ESCAPE: &str = "invalid escape sequence";
@@ -14,7 +14,7 @@ const BAD_RANGE: &str = "invalid character class range";
 
 type Result<T> = std::result::Result<T, PatternError>;
 
-/// Parses `expression`, whose character classes may take `max_bytes`. Also counts its groups.
+/// Parses `expression` and counts its groups. Its character classes may use at most `max_bytes`.
 pub(super) fn parse(expression: &str, max_bytes: usize) -> Result<(Hir, usize)> {
     let mut parser = Parser {
         rest: expression,
@@ -31,7 +31,7 @@ pub(super) fn parse(expression: &str, max_bytes: usize) -> Result<(Hir, usize)> 
     Ok((node.hir, parser.groups as usize))
 }
 
-/// The flags of `(?imsU)`, each with the bit of its position here.
+/// The flags of `(?imsU)`. A letter's position in this string is its bit number.
 const FLAG_LETTERS: &str = "imsU";
 const IGNORE_CASE: u8 = 1;
 const MULTI_LINE: u8 = 2;
@@ -40,7 +40,7 @@ const UNGREEDY: u8 = 8;
 
 struct Parser<'a> {
     rest: &'a str,
-    /// The text from the start of the current token on, for errors.
+    /// The input from the start of the current token, for error messages.
     token: &'a str,
     flags: u8,
     groups: u32,
@@ -48,7 +48,7 @@ struct Parser<'a> {
     max_bytes: usize,
 }
 
-/// A subexpression, with what the limits need to know of it.
+/// A subexpression, with the measurements needed to enforce the limits.
 struct Node {
     hir: Hir,
     depth: usize,
@@ -131,7 +131,8 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Takes a repetition operator. A brace that begins none is a literal, and stays.
+    /// Consumes a repetition operator and returns its bounds. A brace that does not start one is a
+    /// literal and is not consumed.
     fn counts(&mut self) -> Option<(u32, Option<u32>)> {
         for (operator, counts) in [("*", (0, None)), ("+", (1, None)), ("?", (0, Some(1)))] {
             if self.eat(operator) {
@@ -155,6 +156,7 @@ impl<'a> Parser<'a> {
         if repeats > MAX_REPEATS || max.is_some_and(|max| max < min) {
             return self.fail("invalid repeat count");
         }
+        // A trailing `?` makes the operator lazy; the `U` flag swaps the two meanings.
         let greedy = self.eat("?") == self.has(UNGREEDY);
         let node = Node { repeats, ..operand };
         node.wrap(|sub| {
@@ -167,7 +169,8 @@ impl<'a> Parser<'a> {
         })
     }
 
-    /// Parses what follows an opening parenthesis. `(?i)` gives no node, but changes the flags.
+    /// Parses what follows an opening parenthesis. `(?i)` only changes the flags and returns no
+    /// node.
     fn group(&mut self, depth: usize) -> Result<Option<Node>> {
         let (outer_flags, opening) = (self.flags, self.token);
         let mut captures = true;
@@ -189,6 +192,7 @@ impl<'a> Parser<'a> {
         self.groups += u32::from(captures);
         let index = self.groups;
         let inner = self.alternation(depth + 1)?;
+        // Flags set inside a group end with the group.
         (self.flags, self.token) = (outer_flags, opening);
         if !self.eat(")") {
             return self.fail("missing closing )");
@@ -262,7 +266,8 @@ impl<'a> Parser<'a> {
         self.finish_class(self.adjusted(class::range(code, code), false))
     }
 
-    /// Counts a class against the limit: `\pL` is three bytes of text, and thousands of memory.
+    /// Charges a class against the size limit: `\pL` is three bytes of input but thousands in
+    /// memory.
     fn finish_class(&mut self, class: ClassUnicode) -> Result<Hir> {
         self.class_bytes += size_of::<Hir>() + size_of_val(class.ranges());
         if self.class_bytes > self.max_bytes {
@@ -306,7 +311,7 @@ impl<'a> Parser<'a> {
         Ok(self.adjusted(class::range(first, last), false))
     }
 
-    /// Takes `\d`, `\pL`, `\p{Greek}` or the like. An upper-case letter negates.
+    /// Consumes a class such as `\d`, `\pL` or `\p{Greek}`. An upper-case letter negates it.
     fn escaped_class(&mut self) -> Result<Option<ClassUnicode>> {
         let escaped = self.rest.strip_prefix('\\');
         let Some(letter) = escaped.and_then(|it| it.chars().next()) else {
@@ -356,10 +361,10 @@ impl<'a> Parser<'a> {
         class
     }
 
-    /// Takes one character, which may be escaped, and returns its code point.
+    /// Consumes one possibly escaped character and returns its code point.
     fn character(&mut self) -> Result<u32> {
         match self.next() {
-            // Outside a class, the end was seen before.
+            // Outside a class, the caller has already checked for the end of input.
             None => return self.fail("missing closing ]"),
             Some('\\') => {}
             Some(plain) => return Ok(plain.into()),
@@ -387,7 +392,7 @@ impl<'a> Parser<'a> {
         }
     }
 
-    /// Reads the digits of an escape, and goes on with the text that follows them.
+    /// Parses the digits of an escape and advances past them.
     fn code_point(&mut self, digits_and_rest: Option<(&str, &'a str)>, radix: u32) -> Result<u32> {
         let (digits, rest) = digits_and_rest.unwrap_or_default();
         self.rest = rest;
@@ -420,7 +425,7 @@ impl<'a> Parser<'a> {
     }
 }
 
-/// Reads a decimal number without leading zeros from the start of `text`. One that is too large saturates.
+/// Parses a decimal number without leading zeros from the start of `text`, saturating on overflow.
 fn number(text: &str) -> Option<(u32, &str)> {
     let length = text.bytes().take_while(u8::is_ascii_digit).count();
     let (digits, rest) = text.split_at(length);

@@ -1,6 +1,6 @@
-//! The grammar, every operator on every type, every error, and arbitrary texts.
+//! Tests of the grammar, every operator on every type, every error, and arbitrary input.
 //!
-//! Long, since it is mostly tables: what a filter says beside what it takes or is told.
+//! Long, since it is mostly tables of filters with their expected results or errors.
 
 mod written;
 
@@ -37,7 +37,7 @@ fn check(id: &str, status: Status, service: Option<&str>) -> Check {
     }
 }
 
-/// Node `n1` with service `web` (id `web-1`) and the given checks.
+/// Builds a catalog with node `n1`, service `web` (ID `web-1`) and the given checks.
 fn state(checks: Vec<Check>) -> Arc<Catalog> {
     let (mut writer, reader) = open_server();
     let id = "40e4a748-2192-161a-0510-9bf59fe950b5";
@@ -98,7 +98,7 @@ fn takes_with(checks: Vec<Check>, text: &str) -> bool {
     })
 }
 
-/// Checks what one passing row makes of each text.
+/// Asserts the result of each filter on a row with one passing check.
 fn assert_each(cases: &[(&str, bool)]) {
     for (text, expected) in cases {
         assert_eq!(takes(&[Status::Passing], text), *expected, "{text}");
@@ -192,7 +192,7 @@ mod grammar {
 
     const VALUE: &str = "no match found, expected: number, string or word";
 
-    /// Texts of which a part is broken: where, and the complaint.
+    /// Filters with a malformed token or condition, each with the error's position and message.
     const BROKEN_PARTS: &[(&str, &str, &str)] = &[
         (
             "Node.Node = n1",
@@ -667,7 +667,8 @@ mod properties {
         })
     }
 
-    /// The word `not` begins a negation, unless a sign follows.
+    /// Returns whether the expression has no selector `not`, which parses as a negation unless `==`
+    /// or `!=` follows.
     fn is_writable(expression: &Expression) -> bool {
         match expression {
             Expression::All(parts) | Expression::Any(parts) => parts.iter().all(is_writable),
@@ -690,7 +691,7 @@ mod properties {
         tree.prop_filter("`not` cannot be written as a selector", is_writable)
     }
 
-    /// Texts that are often almost filters.
+    /// Generates token sequences that are often close to valid filters.
     fn almost() -> impl Strategy<Value = String> {
         let token = proptest::sample::select(vec![
             "Node.Node",

@@ -1,10 +1,11 @@
-//! Writes expressions as text, for the property that parsing gives them back.
+//! Prints expressions, for the round-trip property test.
 
 use std::fmt;
 
 use crate::filter::syntax::{Condition, Expression, Operator, Selector};
 
-/// Whether `text` can stand in a selector without quotes: a letter, then letters, digits and `_`.
+/// Returns whether `text` can appear unquoted in a selector: a letter, then letters, digits and
+/// `_`.
 fn is_word(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphabetic())
         && text
@@ -12,7 +13,7 @@ fn is_word(text: &str) -> bool {
             .all(|octet| octet.is_ascii_alphanumeric() || octet == b'_')
 }
 
-/// Writes the expression so that reading it gives the same again.
+/// Prints the expression so that it parses back to the same tree.
 impl fmt::Display for Expression {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -75,7 +76,7 @@ impl fmt::Display for Selector {
     }
 }
 
-/// A text in double quotes.
+/// Prints a string in double quotes, with escapes.
 struct QuotedText<'a>(&'a str);
 
 impl fmt::Display for QuotedText<'_> {

@@ -1,4 +1,4 @@
-//! Recorded answers as states, hostile ones, and what the texts of servers mean.
+//! Tests of decoding recorded and hostile responses, and of classifying server errors.
 
 mod rows;
 mod waits;
@@ -19,7 +19,7 @@ use crate::RemoteError;
 use crate::error::HOP;
 use crate::wire::{Rows, read_answer};
 
-/// The method whose answers have rows of a kind, and the field that they stand in.
+/// Each method, with the kind of rows that it returns and the field that holds them.
 const KINDS: [(&str, Rows, &str); 8] = [
     ("Catalog.ListNodes", Rows::Nodes, "Nodes"),
     ("Catalog.NodeServices", Rows::NodeServices, "NodeServices"),
@@ -31,7 +31,8 @@ const KINDS: [(&str, Rows, &str); 8] = [
     ("Internal.NodeDump", Rows::Dump, "Dump"),
 ];
 
-/// Recorded calls that have a result: method, answer, and what is in it. Read once.
+/// Returns the recorded calls that succeeded: method, response bytes and decoded response. Loaded
+/// once.
 fn recordings() -> &'static [(String, Vec<u8>, Value)] {
     static RECORDINGS: OnceLock<Vec<(String, Vec<u8>, Value)>> = OnceLock::new();
     RECORDINGS.get_or_init(read_recordings)
@@ -75,7 +76,7 @@ fn text<'a>(row: &'a Value, key: &str) -> &'a str {
     row[key].as_str().unwrap_or_default()
 }
 
-/// Octets that are no text stand as such in recordings.
+/// Returns whether the row is free of non-text bytes, which recordings mark with `$raw`.
 fn is_text(row: &Value) -> bool {
     !row.to_string().contains("$raw")
 }
@@ -105,7 +106,7 @@ fn every_recorded_answer_becomes_a_state_with_all_of_its_rows() {
             seen.insert(method.clone());
         }
     }
-    // A kind that was never recorded with rows would make all of this say nothing.
+    // The test would be vacuous for a method that was never recorded with rows.
     let missing: Vec<_> = KINDS
         .iter()
         .filter(|(name, ..)| !seen.contains(*name))
@@ -170,7 +171,7 @@ fn assert_check(state: &Catalog, row: &Value) {
     assert_eq!(owner.unwrap_or_default(), text(row, "ServiceName"));
 }
 
-/// An answer of `count` nodes with names of their own.
+/// Builds a response with `count` distinct nodes.
 fn nodes(count: usize) -> Vec<u8> {
     let mut out = Vec::new();
     let mut writer = Writer::old(&mut out);

@@ -1,4 +1,4 @@
-//! The rows of forwarded reads.
+//! Tests of the rows that forwarded reads return.
 
 use super::*;
 use crate::answer::{Answer, RowSource};
@@ -9,7 +9,7 @@ use crate::wire::{
 };
 use crate::{AllowAll, HealthFilter, Read};
 
-/// Shows a server's answer as a client agent does.
+/// Renders a server's response as JSON, as a client agent does.
 fn shown<M: Read>(health: HealthFilter, answer: &[u8]) -> Result<Vec<Value>, DecodeError> {
     let request = encode(&ServiceRequest {
         service_name: "web".into(),
@@ -27,7 +27,7 @@ fn shown<M: Read>(health: HealthFilter, answer: &[u8]) -> Result<Vec<Value>, Dec
     answer.encode_now(|rows| rows.map(|row| serde_json::json!(row)).collect())
 }
 
-/// Gives the recorded answers of a method, each with its rows.
+/// Returns the recorded responses of a method, each with its decoded rows.
 fn answers<M: Read>() -> impl Iterator<Item = (&'static [u8], &'static Value)> {
     let calls = recordings()
         .iter()

@@ -1,4 +1,4 @@
-//! Reads that wait, and whose server dies meanwhile.
+//! Tests of blocking queries whose server dies while they wait.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
@@ -16,7 +16,7 @@ use crate::wire::{CheckServiceNodesReply, Decode as _, QueryMeta, ServiceRequest
 
 const WAIT: Duration = Duration::from_secs(60);
 
-/// A server that notes how long reads ask it to wait, and answers them only if `answers`.
+/// A server that records the wait time of each read, and optionally never responds.
 struct Noting {
     answers: bool,
     waits: watch::Sender<Vec<i64>>,
@@ -46,7 +46,7 @@ impl Service for Noting {
     }
 }
 
-/// A running server: its address, the waits that it was asked for, and what ends it.
+/// A running server: its address, the wait times that it was sent, and its tasks.
 struct Served {
     address: SocketAddr,
     waits: watch::Receiver<Vec<i64>>,
@@ -135,6 +135,6 @@ fn a_wait_that_is_over_asks_for_an_answer_at_once() {
     };
     let datacenter = "dc1".parse().unwrap();
     let options = Header::new(&context, &datacenter, Duration::ZERO);
-    // No time at all would be minutes for a server if there were an index to wait for.
+    // With an index, a server would read a zero wait as the default of several minutes.
     assert_eq!((options.min_query_index, options.max_query_time), (0, 0));
 }

@@ -1,4 +1,4 @@
-//! What herald does not have: the texts by which agents know it.
+//! Errors for methods that herald does not implement, worded as Consul agents expect.
 //!
 //! | method | answer |
 //! |---|---|
@@ -10,10 +10,10 @@
 //! | other methods of `ConnectCA` | `rpc: can't find method X.Y` |
 //! | `Intention`, `DiscoveryChain`, `ConfigEntry`, `FederationState`, `AutoEncrypt`, and whatever else | `rpc: can't find service X.Y` |
 //!
-//! Features that are off answer as those of Consul do when they are off, and the stream goes
-//! on; agents then do without them. Methods that cannot be found end their stream, as agents expect.
+//! A disabled feature returns the same error as in Consul and leaves the stream open; agents then
+//! work without it. An unknown method closes its stream, as agents expect.
 //!
-//! No answer waits for anything. `secondary` takes some of these methods first.
+//! These responses never block. `secondary` intercepts some of the methods first.
 
 use herald_base::msgpack::Reader;
 use herald_rpc::{CallResult, Fault};
@@ -22,13 +22,13 @@ use crate::MethodError;
 use crate::rpc::{Method, Methods};
 use crate::wire::{Decode, SnapshotReply, SnapshotRequest, Text, encode};
 
-/// Characters of a method's name that an error shows.
+/// Maximum number of characters of a method name quoted in an error.
 const SHOWN_MAX: usize = 128;
 
-/// Groups without a method in the list that answer as features which are off.
+/// Groups that have no method in the table but respond as disabled features.
 const GROUPS_OFF: [&str; 1] = ["ConnectCA"];
 
-/// The answer to a method that is not in the table.
+/// Returns the error for a method that is not in the table.
 pub(super) fn answer(method: &str, list: &[Method]) -> CallResult {
     Err(fault(method, list))
 }
@@ -56,7 +56,7 @@ fn fault(method: &str, list: &[Method]) -> Fault {
     Fault::Answer(off.to_owned())
 }
 
-/// A name as an error shows it: cut, and without control characters.
+/// Prepares a name for an error message: truncates it and escapes control characters.
 fn shown(name: &str) -> String {
     let mut shown = String::new();
     for character in name.chars().take(SHOWN_MAX) {
@@ -69,12 +69,12 @@ fn shown(name: &str) -> String {
     shown
 }
 
-/// What a snapshot connection is for.
+/// The snapshot operation that saves an archive.
 const SAVE: i64 = 0;
-/// The archive follows the request.
+/// The snapshot operation that restores the archive following the request.
 const RESTORE: i64 = 1;
 
-/// The answer to a request for a snapshot, of which there are none yet.
+/// Returns the error response to a snapshot request; snapshots are not implemented yet.
 pub(super) fn snapshot(methods: &Methods, request: &[u8]) -> Vec<u8> {
     let error = match SnapshotRequest::read(&mut Reader::new(request)) {
         Ok(request) => refusal(methods, &request),
@@ -96,7 +96,7 @@ fn refusal(methods: &Methods, request: &SnapshotRequest<'_>) -> String {
     }
 }
 
-/// A number as clients of Consul see it: the character that it stands for, in quotes.
+/// Formats a number as Consul does: as the quoted character with that code point.
 fn quoted(number: i64) -> String {
     let character = u32::try_from(number).ok().and_then(char::from_u32);
     let character = character.unwrap_or(char::REPLACEMENT_CHARACTER);

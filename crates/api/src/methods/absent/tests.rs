@@ -1,4 +1,4 @@
-//! The texts, as recorded and as the table has them.
+//! Checks the error messages against the recordings and the table in the module docs.
 
 use proptest::prelude::*;
 
@@ -99,7 +99,7 @@ async fn snapshots_are_refused_as_recorded() {
     let mut compared = 0;
     for (request, response) in recorded_snapshots("check_misc.json") {
         let recorded: SnapshotReply<'_> = read(&response);
-        // The one that was given has an archive behind its answer.
+        // Skip the successful request, whose response is followed by an archive.
         if !recorded.error.is_empty() {
             assert_eq!(snapshot(&fixture.methods, &request), response);
             compared += 1;

@@ -1,4 +1,5 @@
-//! Finds the one reason why an instance or a node is not well, in words that equal faults share.
+//! Determines the main reason why an instance or a node is unhealthy, worded so that identical
+//! faults can be grouped.
 
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -9,7 +10,7 @@ use herald_store::catalog::{Catalog, CheckEntry, NodeEntry};
 use herald_types::excerpt::head;
 use herald_types::{Check, NodeName, ServiceName, Status, Timestamp};
 
-/// Most octets that are taken from the output of a check.
+/// Maximum number of bytes taken from a check's output.
 const TEXT_OCTETS_MAX: usize = 120;
 
 /// The reason why an instance or a node is not passing.
@@ -17,17 +18,17 @@ const TEXT_OCTETS_MAX: usize = 120;
 pub(super) struct Fault<'a> {
     pub(super) status: Status,
     pub(super) is_maintenance: bool,
-    /// When this fault began; `None` for a doubt, which has no time.
+    /// When this fault began. `None` for an unreachable mark, which has no timestamp.
     pub(super) since: Option<Timestamp>,
-    /// When the first of the instance's checks that are as bad began to be so.
+    /// The earliest time at which one of the instance's checks with this status entered it.
     pub(super) status_since: Option<Timestamp>,
-    /// The node, if the fault is its own.
+    /// The node, if the fault is the node's own.
     pub(super) node: Option<&'a NodeName>,
     pub(super) text: Rc<str>,
 }
 
 impl<'a> Fault<'a> {
-    /// Finds the fault of a node itself.
+    /// Returns the fault of the node itself, if any.
     pub(super) fn of_node(entry: &'a NodeEntry) -> Option<Self> {
         let name = &entry.node.name;
         let fault = match entry.fault() {
@@ -51,7 +52,7 @@ impl<'a> Fault<'a> {
         })
     }
 
-    /// Lists the fault of each instance on a node that has one, with the name of its service.
+    /// Returns the fault of each unhealthy instance on `node`, with its service name.
     pub(super) fn on_node(node: &'a NodeEntry) -> impl Iterator<Item = (&'a ServiceName, Self)> {
         let of_node = Self::of_node(node);
         node.instances().filter_map(move |instance| {
@@ -68,7 +69,7 @@ impl<'a> Fault<'a> {
         })
     }
 
-    /// Lists those faults on all nodes.
+    /// Returns the faults of all unhealthy instances in the catalog.
     pub(super) fn all(catalog: &'a Catalog) -> Vec<(&'a ServiceName, Self)> {
         catalog
             .nodes()
@@ -76,7 +77,7 @@ impl<'a> Fault<'a> {
             .collect()
     }
 
-    /// Whether the instance is out of the answers.
+    /// Returns whether the instance is critical, and so excluded from DNS answers.
     pub(super) fn is_critical(&self) -> bool {
         self.status == Status::Critical
     }
@@ -93,10 +94,10 @@ impl<'a> Fault<'a> {
     }
 }
 
-/// Gives the first line of a check's reason, without addresses.
+/// Returns the first line of a check's reason, with addresses masked.
 fn describe(check: &Check) -> String {
     let line = check.reason().lines().next().unwrap_or_default();
-    // Addresses are found before the text is cut, so that half of one does not stay.
+    // Mask addresses before the final truncation, so that no partial address remains.
     let line = without_addresses(head(line, 4 * TEXT_OCTETS_MAX));
     let line = head(&line, TEXT_OCTETS_MAX);
     match line {
@@ -107,7 +108,7 @@ fn describe(check: &Check) -> String {
     }
 }
 
-/// Replaces each IP address, `host:port` and host of a URL by `…`.
+/// Replaces each IP address, `host:port` and URL host with `…`.
 fn without_addresses(text: &str) -> String {
     let is_inner = |letter: &char| letter.is_ascii_alphanumeric() || ".:-_[]".contains(*letter);
     let mut shown = String::with_capacity(text.len());
@@ -125,7 +126,7 @@ fn without_addresses(text: &str) -> String {
 }
 
 fn is_address(word: &str) -> bool {
-    // A name needs a dot, or `exit:1` and `14:02` would count.
+    // Require a dot in the host, or `exit:1` and `14:02` would match.
     let is_name = |host: &str| host == "localhost" || host.contains('.');
     let has_port = word.split_once(':');
     word.parse::<IpAddr>().is_ok()

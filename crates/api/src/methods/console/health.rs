@@ -1,4 +1,4 @@
-//! Lists every service and every node in one short row, which counts instances and not checks.
+//! Summarizes each service and each node in one short row that counts instances rather than checks.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -19,7 +19,7 @@ use crate::wire::{DatacenterRequest, Map, Text, meta_of, record};
 use crate::{Grants, MethodError, Resource};
 
 record! {
-    /// A service: `critical` if no instance is up, `warning` if any is not passing.
+    /// The health of a service: `critical` if no instance is up, `warning` if any is not passing.
     ServiceHealth<'a> {
         "Name" name: Text<'a>,
         "Status" status: Text<'a>,
@@ -27,7 +27,8 @@ record! {
         "All" all: u64,
         "Maintenance" maintenance: u64 => omit_zero,
         "Since" since: u64 => time,
-        // The most common of the worst faults, on how many instances it is, and the node that it names.
+        // The most common of the worst faults, the number of instances that have it, and the node
+        // that it names.
         "Output" output: Text<'a> => omit_zero,
         "Count" count: u64 => omit_zero,
         "Node" node: Text<'a> => hidden,
@@ -36,7 +37,7 @@ record! {
 }
 
 record! {
-    /// A node with the status of its own checks, and the number of its instances that are up.
+    /// A node with the status of its own checks, and how many of its instances are up.
     NodeHealth<'a> {
         "Name" name: Text<'a>,
         "Address" address: Text<'a>,
@@ -58,28 +59,29 @@ record! {
     }
 }
 
-/// The faults of instances, by service.
+/// The faults of instances, grouped by service.
 pub(super) type Faults<'a> = HashMap<&'a ServiceName, Vec<Fault<'a>>>;
 
-/// Lists all that health depends on. Doubts show only in the history.
+/// Returns all scopes that health depends on. Unreachable marks are visible only through the
+/// history scope.
 pub(super) fn scopes_of_health() -> Vec<Scope> {
     let catalog = everything().into_iter().map(Scope::from);
     catalog.chain([History::scope().into()]).collect()
 }
 
-/// Counts items for the wire.
+/// Counts items as a `u64`, the wire's integer type.
 pub(super) fn count(items: impl IntoIterator) -> u64 {
     items.into_iter().count() as u64
 }
 
 impl<'a> ServiceHealth<'a> {
-    /// Sums up the faults of a service's instances. The row has no tags.
+    /// Summarizes the faults of a service's instances. Leaves the tags empty.
     pub(super) fn new(service: &'a ServiceEntry, faults: &[Fault<'a>]) -> Self {
         let all = service.len() as u64;
         let up = all - count(faults.iter().filter(|fault| fault.is_critical()));
         let times = || faults.iter().filter_map(|fault| fault.status_since);
-        // A service is down since its last instance went, and degraded since its first one did.
-        // An unknown time is older than all others.
+        // A service has been down since its last instance failed, and degraded since its first one
+        // did. An unknown time sorts before all others.
         let (status, since) = match up {
             0 => (Status::Critical, times().max()),
             _ if faults.is_empty() => (Status::Passing, None),
@@ -158,7 +160,7 @@ impl Row for LockHolder<'_> {
     }
 }
 
-/// Lists the health of all services, by name.
+/// Lists the health of all services, ordered by name.
 #[derive(Debug)]
 pub struct ListServices;
 
@@ -197,7 +199,7 @@ impl Read for ListServices {
     }
 }
 
-/// Lists the health of all nodes, by name.
+/// Lists the health of all nodes, ordered by name.
 #[derive(Debug)]
 pub struct ListNodes;
 
@@ -228,7 +230,7 @@ impl Read for ListNodes {
     }
 }
 
-/// Lists the locked keys, by session, without their values.
+/// Lists the locked keys without their values, ordered by session.
 #[derive(Debug)]
 pub struct ListLocks;
 

@@ -1,4 +1,4 @@
-//! Lists the history of changes, each with a sentence for people.
+//! Lists the change history, with a human-readable sentence for each entry.
 
 use std::collections::HashSet;
 use std::ops::RangeInclusive;
@@ -16,11 +16,11 @@ use crate::selection::instances_of;
 use crate::wire::{QueryOptions, Text, record};
 use crate::{Grants, MethodError};
 
-/// Changes in an answer whose request names no limit.
+/// Number of changes returned if the request sets no limit.
 const LIMIT_DEFAULT: usize = 100;
 
 record! {
-    /// Selects changes. Empty texts and zeros select all; times are milliseconds since 1970.
+    /// Selects changes. An empty string or zero matches everything; times are Unix milliseconds.
     HistoryRequest<'a> {
         "Datacenter" datacenter: Text<'a>,
         "Kind" kind: Text<'a>,
@@ -103,7 +103,7 @@ impl Read for ListChanges {
         let hosts: HashSet<_> = instances.map(|(_, instance)| &instance.node).collect();
         let concerns = move |entry: &Entry, service: &ServiceName| match &entry.instance {
             Some((name, _)) => name == service,
-            // The health of a node is that of the instances which are on it now.
+            // A change in a node's health affects the instances that are on it now.
             None => {
                 matches!(entry.kind, Kind::Status | Kind::Membership) && hosts.contains(&entry.node)
             }

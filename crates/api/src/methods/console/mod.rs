@@ -1,7 +1,9 @@
-//! The reads behind the console, `herald status` and `herald history`. Only herald's servers have them.
+//! The reads that serve the console, `herald status` and `herald history`. Only herald servers
+//! implement them.
 //!
-//! `fault` says why one instance is not well, `health` sums that up by service and by node, and `overview`
-//! for the datacenter. `quorum` adds the servers. `summaries` has the shapes of Consul's own console.
+//! `fault` explains why an instance is unhealthy, `health` aggregates faults by service and by
+//! node, and `overview` for the whole datacenter. `quorum` adds the servers. `summaries` provides
+//! the formats of Consul's own UI.
 
 mod fault;
 mod health;

@@ -1,6 +1,6 @@
-//! Answers "is everything all right?" in one row: what is down, why, and since when.
+//! Summarizes a datacenter's health in one row: what is down, why, and since when.
 //!
-//! **Invariant**: the row has a bounded size, whatever the catalog holds.
+//! **Invariant**: the row's size is bounded, regardless of the catalog's size.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,14 +25,15 @@ use crate::{Grants, MethodError};
 
 const CAUSES_MAX: usize = 20;
 const TROUBLED_MAX: usize = 200;
-/// Most services that a cause or the headline names.
+/// Maximum number of services named in a cause or in the headline.
 const NAMED_MAX: usize = 3;
 const RECENT_MAX: usize = 3;
-/// Most octets of output in a recent change.
+/// Maximum bytes of check output in a recent change.
 const RECENT_OUTPUT_MAX: usize = 80;
 
 record! {
-    /// The state of a datacenter. The agent that is asked adds the first five fields.
+    /// The health of a datacenter. The agent that receives the request fills in the first five
+    /// fields.
     Overview<'a> {
         "Headline" headline: String,
         "Status" status: Text<'a>,
@@ -42,21 +43,21 @@ record! {
         "Services" services: ServiceCounts,
         "Instances" instances: InstanceCounts,
         "Nodes" nodes: NodeCounts,
-        // Whether nothing is registered but the servers themselves.
+        // Whether only the servers themselves are registered.
         "Empty" is_empty: bool => omit_zero,
         "CauseCount" cause_count: u64,
         "Causes" causes: Vec<Cause<'a>>,
         "Troubled" troubled: Vec<ServiceHealth<'a>>,
-        // The names that other datacenters answer now, since no instance is up here.
+        // The services that other datacenters currently serve, because no local instance is up.
         "FailingOver" failing_over: Vec<FailoverRecord<'a>> => omit_zero,
         "Recent" recent: Vec<Change<'a>>,
-        // Counts the rows of these lists that the token may not read.
+        // Number of rows in these lists that the token may not read.
         "Hidden" hidden: u64 => omit_zero,
     }
 }
 
 record! {
-    /// Counts the servers that have a vote.
+    /// Counts the voting servers.
     VoterCounts {
         "Alive" alive: u64,
         "All" all: u64,
@@ -73,7 +74,7 @@ record! {
 }
 
 record! {
-    /// Counts instances. One that warns is up and troubled.
+    /// Counts instances. An instance with a warning counts as both up and troubled.
     InstanceCounts {
         "All" all: u64,
         "Up" up: u64,
@@ -83,7 +84,7 @@ record! {
 }
 
 record! {
-    /// Counts nodes. One with a critical check of its own is down.
+    /// Counts nodes. A node is down if one of its own checks is critical.
     NodeCounts {
         "All" all: u64,
         "Down" down: u64,
@@ -91,7 +92,7 @@ record! {
 }
 
 record! {
-    /// A fault that instances share: a `node`, or the `output` of their checks.
+    /// A fault shared by instances: either their `node` or the `output` of their checks.
     Cause<'a> {
         "Kind" kind: Text<'a>,
         "Node" node: Text<'a> => omit_zero,
@@ -100,7 +101,7 @@ record! {
         "Instances" instances: u64,
         "Since" since: u64 => time,
         "Services" services: Vec<AffectedService<'a>>,
-        // Counts the services that are not named.
+        // Number of affected services that are not listed.
         "More" more: u64,
     }
 }
@@ -113,7 +114,7 @@ record! {
     }
 }
 
-/// Gives the overview.
+/// Returns the datacenter's overview.
 #[derive(Debug)]
 pub struct GetOverview;
 
@@ -200,7 +201,8 @@ impl<'a> Overview<'a> {
         }
     }
 
-    /// Describes a datacenter whose servers have no cluster yet, from the `members` that gossip has.
+    /// Describes a datacenter whose servers have not bootstrapped yet, based on the gossip
+    /// `members`.
     pub fn before_bootstrap(datacenter: &Datacenter, members: &[Member]) -> Self {
         let servers = members.iter().filter_map(tags::Server::of);
         let servers =
@@ -219,8 +221,8 @@ impl<'a> Overview<'a> {
         }
     }
 
-    /// Adds the servers, and says in one line how the datacenter is. `failed` counts the members of
-    /// the datacenter that gossip has lost.
+    /// Adds the servers and the one-line headline. `failed` is the number of the datacenter's
+    /// members that gossip reports as failed.
     pub fn with_voters(mut self, servers: Vec<Voter>, failed: u64) -> Self {
         let leader = servers.iter().find(|server| server.leads);
         self.leader = leader.map(|it| it.name.clone()).unwrap_or_default();
@@ -278,7 +280,8 @@ impl<'a> Overview<'a> {
         }
     }
 
-    /// Goes on after "down": ` here; dc2 answers for web`. Empty if no name has failed over.
+    /// Returns the text that follows "down", such as ` here; dc2 answers for web`. Empty if no
+    /// service has failed over.
     fn answered_elsewhere(&self) -> String {
         let answered = self
             .failing_over
@@ -293,7 +296,7 @@ impl<'a> Overview<'a> {
         }
     }
 
-    /// Names the services that are down, with the verb: `a, b and 2 more are`.
+    /// Names the services that are down, followed by the verb: `a, b and 2 more are`.
     fn down_services(&self) -> String {
         let down = self.troubled.iter().filter(|service| service.up == 0);
         let mut names: Vec<_> = down.take(NAMED_MAX).map(|it| it.name.to_string()).collect();
@@ -317,24 +320,25 @@ fn several_are(count: u64, noun: &str) -> String {
     }
 }
 
-/// Lists the services with a fault, worst first: by the share of their instances that are up.
+/// Lists the services that have a fault, worst first by the fraction of instances that are up.
 fn troubled<'a>(catalog: &'a Catalog, faults: &Faults<'a>) -> Vec<ServiceHealth<'a>> {
     let rows = faults.iter();
     let rows = rows.filter_map(|(name, it)| Some(ServiceHealth::new(catalog.service(name)?, it)));
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by(|left, right| {
+        // Cross-multiply to compare the fractions without division.
         let by_share = (left.up * right.all).cmp(&(right.up * left.all));
         by_share.then_with(|| left.name.cmp(&right.name))
     });
     rows
 }
 
-/// Groups equal faults: the critical ones first, and then by their number of instances.
+/// Groups identical faults: critical ones first, then by number of instances.
 fn causes<'a>(
     of_nodes: &[Fault<'a>],
     of_instances: &[(&'a ServiceName, Fault<'a>)],
 ) -> Vec<Cause<'a>> {
-    // The fault of a node is a cause even if nothing runs there.
+    // A node's fault is a cause even if the node has no instances.
     let faults = of_nodes.iter().map(|fault| (None, fault));
     let faults = faults.chain(
         of_instances
@@ -399,7 +403,8 @@ impl Row for Cause<'_> {
         let named = count(&self.services);
         self.services.retain(|it| reads_service(grants, &it.name));
         self.more = self.more.saturating_add(named - count(&self.services));
-        // An output belongs to the services whose checks gave it.
+        // Check output is visible only to a caller that can read one of the services that produced
+        // it.
         match &*self.node {
             "" => !self.services.is_empty(),
             node => reads_node(grants, node),

@@ -1,4 +1,4 @@
-//! Tells which servers vote and which of them are alive. That needs no leader.
+//! Reports which servers are voters and which of them are alive. Works without a leader.
 
 use herald_gossip::tags;
 use herald_types::{Member, MemberStatus, RequestContext};
@@ -8,27 +8,29 @@ use crate::wire::record;
 use crate::{Api, MethodError};
 
 record! {
-    /// A server that has a vote. Its name is its address if gossip does not know it.
+    /// A voting server. Its name is its address if gossip does not know it.
     Voter {
         "Name" name: String,
         "Address" address: String,
         "Leader" leads: bool,
         "Alive" is_alive: bool,
-        // Such a server is a live member, but does not count as alive here: it cannot vote.
+        // Such a server is a live gossip member, but does not count as alive here because it cannot
+        // vote.
         "RaftStopped" has_stopped: bool => omit_zero,
     }
 }
 
 impl Api {
-    /// Lists the voters by name, as a server's log has them and as this agent's `members` see them.
-    /// Those of another datacenter count as alive unless the members say otherwise.
+    /// Lists the voters in a server's Raft configuration, ordered by name, with their status in
+    /// this agent's `members`. Voters of a remote datacenter count as alive unless `members` says
+    /// otherwise.
     pub async fn voters(
         &self,
         context: &RequestContext,
         members: &[Member],
     ) -> Result<Vec<Voter>, MethodError> {
         let leader = self.look_up::<Leader>(context).await?;
-        // A client agent does not know what the servers of another datacenter run.
+        // A client agent cannot tell whether a remote datacenter's servers run herald or Consul.
         let is_foreign = self.is_foreign(context);
         let addresses = if is_foreign || self.asks_consul(context) {
             self.look_up::<Peers>(context).await?
@@ -44,7 +46,7 @@ impl Api {
             let same = servers
                 .iter()
                 .filter(|it| it.address.to_string() == address);
-            // A machine that got another name is two members.
+            // A renamed machine appears as two members; prefer the live one.
             let server = same.max_by_key(|it| it.status == MemberStatus::Alive);
             let has_stopped = server.is_some_and(|it| stopped.contains(&&it.name));
             Voter {

@@ -1,6 +1,6 @@
-//! Sums up rows of the catalog in the shapes of Consul's console, which other dashboards read too.
+//! Aggregates catalog rows into the formats of Consul's UI, which other dashboards also read.
 //!
-//! The agent that is asked does that, so the servers may be Consul's.
+//! The agent that receives the request does the aggregation, so the servers may run Consul.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,11 +8,11 @@ use herald_types::Status;
 
 use crate::wire::{CheckServiceNode, Map, NodeInfo, Text, filled, record};
 
-/// The key of a service's metadata that names the system which has registered it.
+/// The service metadata key that names the system which registered the service.
 const EXTERNAL_SOURCE: &str = "external-source";
 
 record! {
-    /// A service with the number of its checks. A node's check counts once for each instance there.
+    /// A service with its check counts. A node check counts once for each instance on that node.
     ServiceSummary<'a> {
         "Name" name: Text<'a>,
         "Tags" tags: Option<Vec<Text<'a>>>,
@@ -27,7 +27,7 @@ record! {
 }
 
 record! {
-    /// Counts all nodes, the instances of each service, and the checks of each name.
+    /// Counts all nodes, the instances of each service, and the checks with each name.
     CatalogSummary<'a> {
         "Nodes" nodes: Option<Vec<HealthSummary<'a>>>,
         "Services" services: Option<Vec<HealthSummary<'a>>>,
@@ -46,7 +46,7 @@ record! {
     }
 }
 
-/// The parts of a [`ServiceSummary`] while its instances come.
+/// Accumulates a [`ServiceSummary`] one instance at a time.
 #[derive(Default)]
 struct ServiceParts<'a> {
     checks: HealthSummary<'a>,
@@ -56,7 +56,7 @@ struct ServiceParts<'a> {
 }
 
 impl<'a> ServiceSummary<'a> {
-    /// Sums up instances by service, in the order of the names.
+    /// Aggregates instances by service, ordered by name.
     pub fn all(rows: impl Iterator<Item = CheckServiceNode<'a>>) -> impl Iterator<Item = Self> {
         let mut services: BTreeMap<_, ServiceParts<'_>> = BTreeMap::new();
         for row in rows {
@@ -92,12 +92,12 @@ impl<'a> ServiceSummary<'a> {
 }
 
 impl<'a> CatalogSummary<'a> {
-    /// Sums up nodes with everything on them.
+    /// Aggregates nodes with their services and checks.
     pub fn of(rows: impl Iterator<Item = NodeInfo<'a>>) -> Self {
         let [mut nodes, mut services, mut checks]: [BTreeMap<_, HealthSummary<'_>>; 3] =
             Default::default();
         for row in rows {
-            // By the id of the instance; the node's own checks have an empty one.
+            // Keyed by instance ID, which is empty for the node's own checks.
             let mut worst = BTreeMap::new();
             for check in row.checks.into_iter().flatten() {
                 let status = check.status();

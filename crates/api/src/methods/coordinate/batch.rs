@@ -1,5 +1,5 @@
-//! Gathers the coordinates of nodes and writes them together: each agent sends its own every few
-//! seconds, and a command for each would fill the log with them.
+//! Batches coordinate updates. Every agent reports its coordinate periodically, and one command per
+//! report would flood the Raft log.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -21,19 +21,19 @@ use super::Update;
 use crate::server::Server;
 use crate::{Api, MethodError, ProposeError};
 
-/// Least time between two coordinates of one agent.
+/// Minimum interval between two reports of one agent.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
-/// A coordinate that has moved less than this since its last report has settled.
+/// A coordinate that has moved less than this since its last report counts as settled.
 const SETTLED: Duration = Duration::from_micros(500);
-/// Reports in a row that a settled coordinate skips. It is sent again after that: the catalog may have
-/// lost it.
+/// Maximum number of consecutive reports that a settled coordinate skips. It is then sent again, in
+/// case the catalog has lost it.
 const SKIPS_MAX: u32 = 3;
-/// Coordinates that all agents of a datacenter together send in a second.
+/// Target rate of reports from all agents of a datacenter together.
 const REPORTS_PER_SECOND: u64 = 64;
-/// Least time between two writes of coordinates; what comes in between waits.
+/// Minimum interval between two batch writes. Updates that arrive in between are queued.
 const WRITE_PERIOD: Duration = Duration::from_secs(5);
 
-/// Has the agent report the coordinate that its LAN pool finds, and a server write all reports.
+/// Starts reporting this agent's LAN coordinate and, on a server, writing the reported coordinates.
 pub(crate) fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, tasks: &Tasks) {
     api.write_locations(WRITE_PERIOD, metrics, tasks);
     let (api, node, lan) = (api.clone(), node.clone(), lan.clone());
@@ -42,8 +42,8 @@ pub(crate) fn start(api: &Api, node: &NodeName, lan: &Pool, metrics: &Metrics, t
 }
 
 impl Api {
-    /// Starts to write the coordinates that agents report: the first one at once, then
-    /// all that have gathered once in every `period`.
+    /// Starts writing reported coordinates: the first immediately, then a batch at most once per
+    /// `period`. Does nothing on a client agent.
     pub fn write_locations(&self, period: Duration, metrics: &Metrics, tasks: &Tasks) {
         let Ok(server) = self.server().cloned() else {
             return;
@@ -66,6 +66,7 @@ impl Api {
 
                     Err(error) => {
                         failures.inc();
+                        // Log only the first of a run of failures.
                         if !std::mem::replace(&mut told, true) {
                             tracing::warn!("coordinates could not be written, will retry: {error}");
                         }
@@ -77,14 +78,15 @@ impl Api {
         });
     }
 
-    /// Reports what each `look` gives: the number of members and the coordinate.
+    /// Periodically reports this node's coordinate. The callback returns the member count and the
+    /// current coordinate.
     async fn report(&self, node: NodeName, look: impl Fn() -> (usize, Coordinate)) {
         let context = RequestContext::default();
         let mut told = false;
         let (mut reported, mut skips) = (None, 0);
         loop {
             let interval = interval(look().0);
-            // Spread out, so that agents that started together do not report together.
+            // Add jitter, so that agents that started together do not report together.
             let stagger = interval.mul_f64(rand::rng().random());
             tokio::time::sleep(interval + stagger).await;
             let (node, (_, coordinate)) = (node.clone(), look());
@@ -95,7 +97,7 @@ impl Api {
             let location = Location { node, coordinate };
             match self.write(&context, Update(location)).await {
                 Ok(()) => (told, reported, skips) = (false, Some(coordinate), 0),
-                // Where there is no server to ask, nothing is wrong with the coordinate.
+                // Having no known server is not a coordinate problem, so do not warn.
                 Err(error @ MethodError::NoServers) => {
                     tracing::debug!("the coordinate of this node was not taken: {error}");
                 }
@@ -109,13 +111,14 @@ impl Api {
     }
 }
 
-/// Least time between two reports of one agent, so that all of them together do not say too much.
+/// Returns the minimum interval between an agent's reports, scaled to cap the datacenter's total
+/// rate.
 fn interval(members: usize) -> Duration {
     let members = u64::try_from(members).unwrap_or(u64::MAX);
     REPORT_INTERVAL.max(Duration::from_secs(members / REPORTS_PER_SECOND))
 }
 
-/// Shows how many wait. Does not keep them.
+/// Registers a gauge of the pending coordinates. It holds only a weak reference.
 #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
 fn show_waiting(waiting: &Arc<PendingLocations>, metrics: &Metrics) {
     let waiting = Arc::downgrade(waiting);
@@ -125,7 +128,7 @@ fn show_waiting(waiting: &Arc<PendingLocations>, metrics: &Metrics) {
     });
 }
 
-/// Commits all pending coordinates. Their senders were authorized one by one.
+/// Commits all pending coordinates. Each was authorized when it was queued.
 async fn flush(server: &Server) -> Result<(), MethodError> {
     loop {
         let locations = pending(server).take();
@@ -140,13 +143,13 @@ async fn flush(server: &Server) -> Result<(), MethodError> {
     }
 }
 
-/// Nodes whose coordinates may wait.
+/// Maximum number of nodes with a pending coordinate.
 const NODES_MAX: usize = 16_384;
 
-/// Coordinates in one command: bounds its size in the log.
+/// Maximum number of coordinates per command, which bounds its size in the log.
 const COMMAND_MAX: usize = 512;
 
-/// Coordinates that wait to be written: the newest one of each node.
+/// Coordinates waiting to be written: the latest of each node.
 #[derive(Debug, Default)]
 pub(super) struct PendingLocations {
     newest: Mutex<BTreeMap<NodeName, Coordinate>>,
@@ -154,10 +157,10 @@ pub(super) struct PendingLocations {
 }
 
 impl PendingLocations {
-    /// Keeps the newest coordinate of a node.
+    /// Queues a node's coordinate, replacing any pending one.
     ///
     /// # Errors
-    /// Too many wait; nothing changed.
+    /// Fails if too many nodes are pending; nothing is queued.
     pub(super) fn put(&self, location: Location) -> Result<(), ProposeError> {
         let mut newest = self.lock();
         let full = newest.len() >= NODES_MAX;
@@ -170,7 +173,7 @@ impl PendingLocations {
         Ok(())
     }
 
-    /// Takes up to [`COMMAND_MAX`] of them, in the order of names.
+    /// Removes and returns up to [`COMMAND_MAX`] coordinates, ordered by node name.
     fn take(&self) -> Vec<Location> {
         let mut newest = self.lock();
         let taken = std::iter::from_fn(|| newest.pop_first());
@@ -178,7 +181,7 @@ impl PendingLocations {
         locations.take(COMMAND_MAX).collect()
     }
 
-    /// Takes back what could not be written, unless there is something newer.
+    /// Requeues coordinates that could not be written, unless a newer one is pending.
     fn give_back(&self, locations: Vec<Location>) {
         let mut newest = self.lock();
         for Location { node, coordinate } in locations {
@@ -195,7 +198,7 @@ impl PendingLocations {
     }
 }
 
-/// Gives the coordinates that wait at `server`.
+/// Returns the pending coordinates of `server`.
 pub(super) fn pending(server: &Server) -> Arc<PendingLocations> {
     server.unreplicated()
 }
@@ -256,7 +259,7 @@ mod tests {
         api.apply(&context, vec![operation]).await.unwrap();
     }
 
-    /// Waits until the catalog has this.
+    /// Waits until the state has this coordinate.
     async fn becomes(api: &Api, location: Location) {
         let key = herald_store::coordinate::Coordinates::scope_of(&location.node).into();
         let mut watcher = api.reader().watch(&key);
@@ -294,7 +297,7 @@ mod tests {
         }
         becomes(&api, location("b", 49)).await;
         becomes(&api, location("a", 49)).await;
-        // A machine that is busy may have begun another period in between.
+        // On a busy machine, further periods may have started in between.
         assert!(api.reader().applied().0 - first.0 < 10);
         assert!(tasks.stop(Duration::from_secs(10)).await);
     }
@@ -330,7 +333,7 @@ mod tests {
         let report = api.report("a".parse().unwrap(), look);
         drop(tokio::time::timeout(Duration::from_secs(300), report).await);
         assert_eq!(begin.elapsed(), Duration::from_secs(300));
-        // Two looks for each report, and one more before the one that never came.
+        // Two samples per report, plus one before the report that never happened.
         assert!((21..=41).contains(&looks.get()), "{}", looks.get());
         let waiting = pending(api.server().unwrap()).take();
         assert_eq!(waiting, [location("a", looks.get() - 1)]);
@@ -349,7 +352,7 @@ mod tests {
         };
         let report = api.report("a".parse().unwrap(), look);
         drop(tokio::time::timeout(Duration::from_secs(300), report).await);
-        // The first look of each turn finds the report of the turn before.
+        // The first sample of each round sees the previous round's report.
         let turns: Vec<_> = reports.take().into_iter().step_by(2).skip(1).collect();
         assert_eq!(turns[..9], [1, 0, 0, 0, 1, 0, 0, 0, 1]);
     }

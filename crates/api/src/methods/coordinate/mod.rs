@@ -1,4 +1,4 @@
-//! `Coordinate`: where nodes are in the network.
+//! `Coordinate.*` methods: the network coordinates of nodes.
 
 mod batch;
 
@@ -27,7 +27,7 @@ use herald_types::{
     RequestContext,
 };
 
-/// Lists the known coordinates by the name of their node.
+/// Lists the known coordinates, ordered by node name.
 #[derive(Debug)]
 pub struct ListNodes;
 
@@ -107,7 +107,8 @@ impl Row for LocationRecord {
     }
 }
 
-/// Sets the coordinate of a node. It shows within five seconds or so, if there is such a node then.
+/// Sets a node's coordinate. It becomes visible within about five seconds, if the node exists by
+/// then.
 #[derive(Debug)]
 pub struct Update(pub Location);
 
@@ -138,7 +139,7 @@ impl Write for Update {
     }
 }
 
-/// Lists the servers whose coordinates the WAN pool knows, in the order of the datacenters and by name.
+/// Lists the servers that have a WAN coordinate, in datacenter order and then by name.
 #[derive(Debug)]
 pub struct ListDatacenters;
 
@@ -155,7 +156,7 @@ impl Lookup for ListDatacenters {
     }
 }
 
-/// Refuses a filter: one that is ignored would look as if everything matched.
+/// Rejects a filter, because ignoring it would look as if every row matched.
 fn refuse_filter(options: &QueryOptions<'_>) -> Result<(), MethodError> {
     if options.filter.is_empty() {
         return Ok(());
@@ -199,7 +200,7 @@ fn by_datacenter(
         .collect()
 }
 
-/// The name of a server's node: in the WAN pool its datacenter follows after a dot.
+/// Returns a server's node name, without the `.datacenter` suffix that it has in the WAN pool.
 fn short_name<'a>(member: &'a Member, datacenter: &str) -> &'a str {
     let name = member.name.as_str();
     let node = name.strip_suffix(datacenter);
@@ -210,17 +211,17 @@ fn row_of(location: &Location) -> LocationRecord {
     LocationRecord::new(location.node.as_str(), &location.coordinate)
 }
 
-/// The numbers of a place: as many as there are dimensions, or any other number of them, of which
-/// only the first ones are kept.
+/// The components of a coordinate. Input may have any length, but only as many components as there
+/// are dimensions are stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Vector {
     numbers: [f64; Coordinate::DIMENSIONS],
-    /// How many there were.
+    /// The number of components in the input.
     count: usize,
 }
 
 impl Vector {
-    /// The numbers; none where there were too many, which is no place either.
+    /// Returns the components, or an empty slice if there were too many. That is invalid as well.
     pub(crate) fn as_slice(&self) -> &[f64] {
         self.numbers.get(..self.count).unwrap_or_default()
     }
@@ -279,7 +280,7 @@ record! {
 }
 
 record! {
-    /// Where a node is. There are no network segments, so that the name of one is always empty.
+    /// A node's coordinate. herald has no network segments, so the segment is always empty.
     LocationRecord {
         "Node" node: String,
         "Segment" segment: String,
@@ -297,7 +298,7 @@ record! {
 }
 
 record! {
-    /// Says where a node is.
+    /// A request to set a node's coordinate.
     CoordinateUpdate<'a> {
         "Coord" coordinate: Option<CoordinateRecord>,
         "Datacenter" datacenter: Text<'a>,
@@ -319,7 +320,7 @@ impl From<&Coordinate> for CoordinateRecord {
 }
 
 impl LocationRecord {
-    /// Where the node of this name is.
+    /// Creates the record for the named node.
     pub(crate) fn new(node: &str, coordinate: &Coordinate) -> Self {
         Self {
             coordinate: coordinate.into(),
@@ -329,37 +330,37 @@ impl LocationRecord {
     }
 }
 
-/// Characters of a network segment that an error shows.
+/// Maximum number of characters of a segment name quoted in an error.
 const SHOWN_MAX: usize = 64;
 
-/// Refusal of a coordinate. Nothing was changed, and the same is refused again.
+/// An invalid coordinate update. No state changed; a retry fails again.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LocationError {
-    /// It names no node.
+    /// The node name is missing.
     #[error("Must provide node")]
     NoNode,
-    /// No node can have that name.
+    /// The node name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// There are no network segments.
+    /// A network segment was given, but herald has none.
     #[error("field Segment: {segment:?}, but there are no network segments")]
     Segment {
-        /// Its first characters.
+        /// The start of the segment name.
         segment: String,
     },
-    /// There is no coordinate.
+    /// The coordinate is missing.
     #[error("field Coord: it is missing")]
     NoCoordinate,
-    /// Its numbers are invalid.
+    /// The coordinate's values are invalid.
     #[error(transparent)]
     Coordinate(#[from] CoordinateError),
-    /// No datacenter can have that name.
+    /// The datacenter name is invalid.
     #[error("No path to datacenter")]
     NoPathToDatacenter,
 }
 
 impl CoordinateUpdate<'_> {
-    /// Reads the body of `/v1/coordinate/update`.
+    /// Parses the body of `/v1/coordinate/update`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         Self {
             datacenter: fields.get("Datacenter"),
@@ -375,7 +376,7 @@ impl CoordinateUpdate<'_> {
         }
     }
 
-    /// Gives the location, and the datacenter if one is named.
+    /// Validates the update. Returns the datacenter, if one is named, and the node's coordinate.
     pub fn validate(self) -> Result<(Option<Datacenter>, Location), LocationError> {
         let datacenter =
             parse_filled(&self.datacenter).map_err(|_| LocationError::NoPathToDatacenter)?;

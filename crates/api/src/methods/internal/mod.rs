@@ -1,4 +1,4 @@
-//! `Internal`: events, keys, and what pages for people show.
+//! `Internal.*` methods: user events, keyring operations, and the catalog dumps that UIs use.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -26,15 +26,15 @@ use crate::wire::{
 use crate::{KeyQueryOptions, PoolKeys, event};
 use crate::{MethodError, Resource, Right};
 
-/// What a caller is told that has proven nothing about itself, before it learns or changes a key.
+/// The error for a keyring operation from a caller without a verified certificate.
 const UNVERIFIED: &str = "gossip keys are listed and changed here only for callers with a verified \
     certificate (verify_incoming with ca_file, cert_file and key_file): use the keyring command or \
     /v1/operator/keyring on a server";
-/// Characters of an operation's name that an error shows.
+/// Maximum number of characters of an operation name quoted in an error.
 const SHOWN_MAX: usize = 64;
 
-/// Tells all agents of the datacenter an event, as the agent that was asked has written it. It fails
-/// if the event has no name, or is too long; no agent was told then.
+/// Broadcasts a user event, as encoded by the originating agent, to all agents of the datacenter.
+/// Fails without sending anything if the event has no name or is too large.
 #[derive(Debug)]
 pub struct EventFire {
     pub name: String,
@@ -59,7 +59,7 @@ impl Write for EventFire {
             payload: &self.payload,
             ..EventFireRequest::default()
         };
-        // Else a server of Consul waits for a leader.
+        // Without this, a Consul server would wait for a leader.
         request.options.allow_stale = true;
         encode(&request)
     }
@@ -79,7 +79,7 @@ impl Write for EventFire {
     }
 }
 
-/// Lists one node with its services and checks. A filter is one on nodes.
+/// Lists one node with its services and checks. A filter applies to the node.
 #[derive(Debug)]
 pub struct NodeInfo {
     name: Option<NodeName>,
@@ -123,7 +123,7 @@ impl Read for NodeInfo {
     }
 }
 
-/// Lists all nodes with their services and checks. A filter is one on nodes.
+/// Lists all nodes with their services and checks. A filter applies to the nodes.
 #[derive(Debug)]
 pub struct NodeDump(Selection);
 
@@ -156,9 +156,9 @@ impl Read for NodeDump {
 /// Lists the instances of all services, or of the named ones, with their nodes and checks.
 #[derive(Debug)]
 pub struct ServiceDump {
-    /// `None` means all services. A name that no service can have is left out.
+    /// `None` means all services. Invalid names are dropped.
     names: Option<BTreeSet<ServiceName>>,
-    /// Whether only proxies or gateways are asked for, of which there are none.
+    /// Whether only proxies or gateways are requested, which herald does not have.
     in_mesh: bool,
     selection: Selection,
 }
@@ -225,7 +225,8 @@ impl Read for ServiceDump {
             .filter(|row| self.keeps(row))
     }
 
-    /// Selects by all but the filter. Servers of Consul and of older releases apply only that.
+    /// Applies every selector except the filter, which is the only one that Consul and older herald
+    /// servers apply.
     fn keeps(&self, row: &CheckServiceNode<'_>) -> bool {
         let (Some(node), Some(service)) = (&row.node, &row.service) else {
             return false;
@@ -249,7 +250,7 @@ impl Read for ServiceDump {
     }
 }
 
-/// Lists all tables of the catalog.
+/// Returns the watch keys of all catalog tables.
 pub(super) fn everything() -> Vec<WatchKey> {
     vec![WatchKey::Nodes, WatchKey::Services, WatchKey::Checks]
 }
@@ -265,16 +266,19 @@ fn dump<'a>(
         .then(|| wire::NodeInfo::new(entry))
 }
 
-/// `Internal.KeyringOperation`: has the members of both pools do something with their keys (`list`,
-/// `install`, `use`, `remove`), and gives their answers, of the WAN pool first and of other datacenters last. Only the LAN pool is
-/// asked by a request that another server has passed on, or a list that wants no more. The answer
-/// says of each pool what did not succeed; the request fails only where no member was asked.
+/// Serves `Internal.KeyringOperation`: runs `list`, `install`, `use` or `remove` on the members of
+/// both pools.
 ///
-/// A holder of the keys can read all gossip and join it. A server's own `keyring` command does
-/// not come this way, but over the HTTP API, and client agents refuse it.
+/// Results are ordered with the WAN pool first and remote datacenters last. A request forwarded by
+/// another server, or a local-only list, queries only the LAN pool. Failures are reported per pool;
+/// the call itself fails only if no member was queried.
+///
+/// Anyone who holds the keys can read all gossip and join the pool. A server's own `keyring`
+/// command uses the HTTP API rather than this method, and client agents reject it.
 ///
 /// # Errors
-/// A caller without a verified certificate, an unknown operation, no key, too large a relay factor, or a change of the LAN pool only.
+/// Fails if the caller has no verified certificate, the operation is unknown, the key is invalid,
+/// the relay factor is too large, or a change is limited to the LAN pool.
 pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> CallResult {
     if !call.verified {
         return Err(refused(UNVERIFIED));
@@ -305,7 +309,7 @@ pub(super) async fn keyring_operation(methods: &Methods, call: Call<'_>) -> Call
     }))
 }
 
-/// What members are to do with their keys.
+/// Parses the requested keyring operation.
 fn operation(request: &KeyringRequest<'_>) -> Result<KeyOperation, Fault> {
     let key = || match request.key.parse::<Key>() {
         Ok(key) => Ok(key.octets().to_owned()),

@@ -1,14 +1,14 @@
 //! Validates keys.
 //!
-//! **Invariant**: a key is stored exactly as given. `a//b`, `/a/b` and `a/./b` are not `a/b`: keys made
-//! of URLs or base64 have such segments.
+//! **Invariant**: a key is stored exactly as given. `a//b`, `/a/b` and `a/./b` are not normalized
+//! to `a/b`, because keys built from URLs or base64 contain such segments.
 
 use herald_base::document::cut;
 
-/// Longest key, in octets.
+/// Maximum length of a key, in bytes.
 const KEY_OCTETS_MAX: usize = 4_096;
 
-/// The reason why a text is no key. Nothing changed.
+/// An invalid key. No state changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum KeyError {
     #[error("Must provide key")]
@@ -23,7 +23,7 @@ pub(crate) enum KeyError {
 pub(super) fn validate(key: &str) -> Result<(), KeyError> {
     match key.len() {
         0 => Err(KeyError::Missing),
-        // Decoders put U+FFFD in the place of octets that are no UTF-8.
+        // Decoders replace invalid UTF-8 with U+FFFD.
         _ if key.contains(['\0', '\u{fffd}']) => Err(KeyError::Character(cut(key))),
         1..=KEY_OCTETS_MAX => Ok(()),
         octets => Err(KeyError::Length(octets)),

@@ -1,4 +1,4 @@
-//! `KVS`: keys, their values and their locks.
+//! `KVS.*` methods: keys, their values and their locks.
 
 mod key;
 
@@ -14,16 +14,16 @@ use crate::server::Server;
 use crate::wire::{Blob, QueryOptions, Text, encode, record};
 use crate::{Grants, Limits, MethodError, Resource, Right};
 
-/// A lock waits out a lock-delay up to this length. Clients ask for 1 ms where they want none, and
-/// ending a delay takes a round through the log.
+/// A lock request waits out a lock-delay up to this long. Clients set 1 ms when they want no delay,
+/// but ending a delay takes a Raft round trip.
 const SHORT_DELAY: Duration = Duration::from_millis(100);
-/// Longest time that a lock waits for that.
+/// Maximum time that a lock request waits for a short lock-delay to end.
 const SHORT_DELAY_WAIT: Duration = Duration::from_secs(1);
-/// Characters of a session's id that are kept: more than any id has.
+/// Length to which a session ID is truncated; longer than any valid ID.
 const SESSION_CHARACTERS_MAX: usize = 64;
-/// Octets of a value that take as long to encode as one row.
+/// Number of value bytes that take as long to encode as one row.
 const ROW_OCTETS: usize = 1_024;
-/// Rows that are counted to tell a small answer from a large one.
+/// Maximum number of rows counted to tell a small response from a large one.
 const COUNTED_MAX: usize = 1_000;
 
 record! {
@@ -40,7 +40,7 @@ record! {
 }
 
 record! {
-    /// A change of one key or tree.
+    /// A write to one key or one prefix.
     ApplyRequest<'a> {
         "DirEnt" entry: KeyRecord<'a>,
         "Op" verb: Text<'a>,
@@ -56,17 +56,17 @@ record! {
 }
 
 record! {
-    /// A read of the names with a prefix.
+    /// A read of the key names with a prefix.
     NamesRequest<'a> {
         "Prefix" prefix: Text<'a>,
-        // Consul spells it so.
+        // The misspelling is Consul's.
         "Seperator" separator: Text<'a>,
         flatten { options: QueryOptions<'a> }
     }
 }
 
 impl<'a> KeyRecord<'a> {
-    /// Shows a row of the store.
+    /// Creates the record for a stored entry.
     pub(super) fn new((key, row): (&'a str, &'a store::Row<Entry>)) -> Self {
         let entry = &row.value;
         Self {
@@ -83,7 +83,7 @@ impl<'a> KeyRecord<'a> {
         }
     }
 
-    /// Validates the operation that `verb` makes of this record.
+    /// Validates this record and builds the store operation for `verb`.
     pub(super) fn operation(&self, verb: Verb) -> Result<Operation, MethodError> {
         if !matches!(verb, Verb::GetTree | Verb::DeleteTree) {
             key::validate(&self.key).map_err(MethodError::invalid)?;
@@ -116,7 +116,8 @@ impl Row for Text<'_> {
     }
 }
 
-/// Changes a key or a tree. The reply says whether a condition held; it is `false` without one.
+/// Writes a key or a prefix. The reply says whether the verb's condition held, and is `false` for
+/// an unconditional verb.
 #[derive(Debug)]
 pub struct Apply(Operation);
 
@@ -158,6 +159,7 @@ impl Write for Apply {
         let has_condition = operation.verb.has_condition();
         match server.commit(context, vec![operation]).await {
             Ok(_) => Ok(has_condition),
+            // As in Consul, a failed condition is a `false` reply rather than an error.
             Err(MethodError::Refused(store::Refusal::Key(refusal))) => match refusal {
                 Refusal::InvalidSession(_) => Err(MethodError::Matched(refusal.to_string())),
                 _ => Ok(false),
@@ -167,14 +169,15 @@ impl Write for Apply {
     }
 }
 
-/// Refuses a value that is too large, and has a lock wait out a short lock-delay.
+/// Rejects an oversized value, and makes a lock request wait out a short lock-delay.
 pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<(), MethodError> {
     validate_size(&operation.key, &operation.value, server.config.limits)?;
     if operation.verb == Verb::Lock {
         let (reader, key) = (&server.reader, &operation.key);
         let mut watcher = reader.watch(&LockDelays::one(key).into());
         let delay = || reader.state().keys.delays.get(key).map(|row| row.value);
-        // The writer wakes after it has published: the first wake-up may be for the delay's beginning.
+        // The writer notifies after publishing, so the first wake-up may be for the start of the
+        // delay.
         let ended = async {
             while delay().is_some_and(|delay| delay <= SHORT_DELAY) {
                 watcher.changed().await;
@@ -185,7 +188,8 @@ pub(super) async fn prepare(operation: &Operation, server: &Server) -> Result<()
     Ok(())
 }
 
-/// Refuses a value beyond the limit. Terraform splits its state at the words `too large`.
+/// Rejects a value that exceeds the limit. Terraform splits its state when the error contains
+/// `too large`.
 pub fn validate_size(key: &str, value: &[u8], limits: Limits) -> Result<(), MethodError> {
     let (octets, limit) = (value.len(), limits.value_octets_max);
     if octets <= limit {
@@ -233,7 +237,7 @@ impl Read for Get {
     }
 }
 
-/// Lists the keys with a prefix, in the order of their octets.
+/// Lists the keys with a prefix, in byte order.
 #[derive(Debug)]
 pub struct List(String);
 
@@ -265,7 +269,8 @@ impl Read for List {
     }
 }
 
-/// Lists the names with a prefix, each cut after the first separator that follows the prefix.
+/// Lists the key names with a prefix, each truncated after the first separator that follows the
+/// prefix.
 #[derive(Debug)]
 pub struct ListKeys {
     prefix: String,

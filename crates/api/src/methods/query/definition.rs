@@ -1,4 +1,4 @@
-//! The definition of a prepared query: its fields on the wire and in a body, and what makes it valid.
+//! The definition of a prepared query: its wire and JSON fields, and their validation.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use crate::method::Row;
 use crate::wire::{Map, Text, decode, encode, parse_filled, record};
 use crate::{Grants, MethodError, Resource};
 
-/// Largest definition, in octets of msgpack. Every server holds all of them in memory.
+/// Maximum size of a definition, in bytes of msgpack. Every server holds all definitions in memory.
 const OCTETS_MAX: usize = 8 * 1024;
-/// Largest definition of another datacenter. A template grows when it is filled in.
+/// Maximum size of a definition sent by another datacenter. A template grows when it is rendered.
 const REMOTE_OCTETS_MAX: usize = 8 * OCTETS_MAX;
-/// Stands for a token that the caller may not see.
+/// The placeholder for a token that the caller may not see.
 const HIDDEN: &str = "<hidden>";
 
 record! {
-    /// A stored question for the instances of a service.
+    /// A stored query for the instances of a service.
     PreparedQuery<'a> {
         "ID" id: Text<'a>,
         "Name" name: Text<'a>,
@@ -34,7 +34,7 @@ record! {
 }
 
 record! {
-    /// Makes a query a template, if it has a type.
+    /// Template settings. A query is a template if the type is set.
     QueryTemplate<'a> {
         "Type" kind: Text<'a>,
         "Regexp" regexp: Text<'a>,
@@ -60,7 +60,7 @@ record! {
 }
 
 record! {
-    /// The places to ask when no local instance is left.
+    /// Where to fail over when no local instance is eligible.
     QueryFailover<'a> {
         "NearestN" nearest: i64,
         "Datacenters" datacenters: Option<Vec<Text<'a>>>,
@@ -77,14 +77,14 @@ record! {
 }
 
 record! {
-    /// The settings of a query for DNS.
+    /// The DNS settings of a query.
     QueryDns<'a> {
         "TTL" ttl: Text<'a>,
     }
 }
 
 impl<'a> PreparedQuery<'a> {
-    /// Reads a definition from the table.
+    /// Decodes the definition in a table row.
     pub(super) fn of(row: &'a QueryRow) -> Self {
         let (query, create_index) = &row.value;
         Self {
@@ -94,16 +94,16 @@ impl<'a> PreparedQuery<'a> {
         }
     }
 
-    /// Reads a definition without its indexes.
+    /// Decodes a stored definition, without its indexes.
     pub(super) fn of_query(query: &'a Query) -> Self {
         Self {
             id: (&*query.id).into(),
-            // Only `into_query` writes these octets, and checksums guard them.
+            // Only `into_query` writes these bytes, and checksums protect them.
             ..decode(&query.definition).unwrap_or_default()
         }
     }
 
-    /// Reads the body of `/v1/query`.
+    /// Parses the body of `/v1/query`.
     pub fn from_fields(fields: &mut Fields<'_>) -> Self {
         fields.skip(&["CreateIndex", "ModifyIndex"]);
         Self {
@@ -118,7 +118,7 @@ impl<'a> PreparedQuery<'a> {
         }
     }
 
-    /// Validates all but the template, and gives the form that the table keeps.
+    /// Validates everything but the template, and returns the stored form.
     pub(super) fn into_query(mut self) -> Result<Query, MethodError> {
         let invalid = |reason| MethodError::Invalid(format!("Invalid prepared query: {reason}"));
         let id = std::mem::take(&mut self.id).to_ascii_lowercase();
@@ -137,7 +137,7 @@ impl<'a> PreparedQuery<'a> {
         })
     }
 
-    /// Refuses a definition that another datacenter has sent, if it is far larger than a stored one.
+    /// Rejects a definition from another datacenter that is far larger than a stored one can be.
     pub(super) fn validate_size(&self) -> Result<(), MethodError> {
         match encode(self).len() {
             octets if octets > REMOTE_OCTETS_MAX => Err(MethodError::Invalid(format!(
@@ -192,7 +192,7 @@ impl ServiceQuery<'_> {
         if has_targets && has_others {
             return Err("Targets cannot be populated with NearestN or Datacenters".to_owned());
         }
-        // Users may not set keys with this prefix, but agents do, so queries may ask for them.
+        // Users may not set keys with this prefix, but agents do, so queries may match on them.
         let pairs = self.node_meta.iter().flat_map(|map| &map.0);
         let pairs = pairs.filter(|(key, _)| !key.starts_with("consul-"));
         let meta = Meta::validated(pairs.map(|(key, value)| (key.to_string(), value.to_string())));
@@ -201,12 +201,13 @@ impl ServiceQuery<'_> {
 }
 
 impl<'a> QueryFailover<'a> {
-    /// Whether there is any place to ask.
+    /// Returns whether there is any failover target.
     pub(super) fn names_places(&self) -> bool {
         self.nearest > 0 || self.targets().next().is_some()
     }
 
-    /// Lists the named places in the order in which they are asked, whichever field names them.
+    /// Returns the named targets in the order in which they are tried, from both `Datacenters` and
+    /// `Targets`.
     pub(super) fn targets(&self) -> impl Iterator<Item = FailoverTarget<'a>> {
         let datacenters = self
             .datacenters
@@ -221,7 +222,7 @@ impl<'a> QueryFailover<'a> {
 }
 
 impl QueryDns<'_> {
-    /// Gives the TTL, if the query has one.
+    /// Returns the TTL, if the query sets one.
     pub(super) fn ttl(&self) -> Result<Option<Duration>, String> {
         match &*self.ttl {
             "" => Ok(None),
@@ -234,7 +235,8 @@ impl QueryDns<'_> {
     }
 }
 
-/// Hides the token. The methods decide who sees a query: that depends on how it is asked for.
+/// Hides the token. Each method decides who may see a query, since that depends on how it is
+/// requested.
 impl Row for PreparedQuery<'_> {
     fn redact(&mut self, grants: &dyn Grants) -> bool {
         if !self.token.is_empty() && !grants.allow(Resource::QUERY.write(&self.name)) {

@@ -1,6 +1,6 @@
-//! Runs a prepared query: the one selection of its instances, for HTTP, the agent RPC and DNS.
+//! Executes a prepared query. HTTP, the agent RPC and DNS all select its instances here.
 //!
-//! This is no `Read`: it never waits for a change, and the query's own token may replace the caller's.
+//! This is not a `Read`: it never blocks, and the query's own token may replace the caller's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,24 +30,24 @@ use crate::wire::{
 };
 use crate::{Api, Grants, MethodError, ReadMeta, Resource};
 
-/// Name of the method on the agent RPC.
+/// The agent RPC method name.
 pub(crate) const EXECUTE: &str = "PreparedQuery.Execute";
 
-/// The result of a query, as DNS needs it.
+/// The result of a query, in the form that DNS needs.
 #[derive(Clone, Debug)]
 pub struct QueryInstances {
-    /// The service; `None` if the query names one that cannot exist.
+    /// The service, or `None` if the query has an invalid service name.
     pub service: Option<ServiceName>,
     /// The datacenter that has the instances.
     pub datacenter: Option<Datacenter>,
     /// The query's own TTL.
     pub ttl: Option<Duration>,
-    /// The instances in the query's order, without those that no record can carry.
+    /// The instances in the query's order, excluding those that cannot be encoded as DNS records.
     pub views: Vec<Arc<InstanceView>>,
 }
 
 impl QueryInstances {
-    /// Takes the instances of a result, with their WAN addresses if it `translates`.
+    /// Converts a query result, optionally translating addresses to their WAN form.
     pub fn new(result: QueryResult<'_>, translates: bool) -> Self {
         let view = |row: CheckServiceNode<'_>| {
             let mut checks = row.checks.iter().flatten();
@@ -72,7 +72,8 @@ impl QueryInstances {
 }
 
 impl Api {
-    /// Runs a query, and hands its result to `encoder`. A large one waits for one of the `turns`.
+    /// Executes a query and passes its result to `encoder`. A large result first waits for a permit
+    /// from the limiter.
     pub async fn execute<T: Send + 'static>(
         &self,
         context: &RequestContext,
@@ -91,13 +92,14 @@ impl Api {
         };
         let (state, meta) = server.long_poll(context, &[]).await?;
         let query = resolve(&state, &request.name, &server.unreplicated::<Patterns>());
-        // Rights come first: an unknown token must not learn which queries exist.
+        // Authorize first: an unknown token must not learn which queries exist.
         let grants = self.grants_of_query(context, query.as_ref().ok())?;
         let query = query?;
         let fails_over = query.service.failover.names_places();
         let execution = Execution::new(&state, &query, request, self.datacenter(), grants);
         let work = move |result: QueryResult<'_>| {
             if fails_over && result.nodes.is_empty() {
+                // Hand the encoder back, to be used on the failover result.
                 return Err(encoder);
             }
             Ok(encoder(result, meta))
@@ -113,7 +115,7 @@ impl Api {
         }
     }
 
-    /// Has a server run a query, unless the caller accepts the cached result.
+    /// Forwards the execution to a server, unless the caller accepts the cached result.
     async fn forward_execute(
         &self,
         context: &RequestContext,
@@ -139,13 +141,14 @@ impl Api {
                 let meta = decode::<QueryMeta<'_>>(&response)?.into();
                 Ok((response.into(), meta))
             }
+            // Fall back to the expired result if the caller's `stale-if-error` allows it.
             Err(error) => cached
                 .filter(|_| age < Some(policy.stale_if_error))
                 .ok_or(error),
         }
     }
 
-    /// Gives the rights of the query's own token if it has one, else those of the caller.
+    /// Returns the permissions of the query's own token if it has one, or else those of the caller.
     fn grants_of_query(
         &self,
         context: &RequestContext,
@@ -159,7 +162,7 @@ impl Api {
     }
 }
 
-/// Hands a result that came as octets to `encoder`.
+/// Decodes a result received from another server and passes it to `encoder`.
 async fn encode_forwarded<T: Send + 'static>(
     octets: Bytes,
     meta: ReadMeta,
@@ -186,7 +189,8 @@ pub(crate) async fn serve_execute(methods: &Methods, call: Call<'_>) -> CallResu
         .await??)
 }
 
-/// Serves `PreparedQuery.ExecuteRemote`: runs the query of another datacenter, without its failover.
+/// Serves `PreparedQuery.ExecuteRemote`: executes a query sent by another datacenter, without
+/// failover.
 pub(crate) async fn serve_execute_remote(methods: &Methods, call: Call<'_>) -> CallResult {
     let (request, mut context): (RemoteRequest<'_>, _) =
         (rpc::decode(call)?, methods.context(call)?);
@@ -212,11 +216,11 @@ pub(crate) async fn serve_execute_remote(methods: &Methods, call: Call<'_>) -> C
         .await??)
 }
 
-/// Finds a query by its id, else by its name.
+/// Finds a query by ID, or else by name.
 pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, QueryMiss> {
     match state.queries.find(name) {
         Some(row) if row.value.0.is_template => Err(QueryMiss::TemplateById),
-        // The empty name would find the template that catches all.
+        // The empty name would match the catch-all template.
         None if name.is_empty() => Err(QueryMiss::NotFound),
         found => found
             .or_else(|| state.queries.named(name))
@@ -224,7 +228,7 @@ pub(super) fn find<'a>(state: &'a State, name: &str) -> Result<&'a QueryRow, Que
     }
 }
 
-/// Gives the definition that a name or id stands for, with its template filled in.
+/// Returns the definition that a name or ID resolves to, with its template rendered.
 pub(super) fn resolve<'a>(
     state: &'a State,
     name: &str,
@@ -237,16 +241,16 @@ pub(super) fn resolve<'a>(
     Ok(query)
 }
 
-/// One run of a query in this datacenter.
+/// One execution of a query in the local datacenter.
 struct Execution {
     state: Arc<State>,
-    /// The definition as octets: the work may go to another thread.
+    /// The encoded definition, owned because the work may move to another thread.
     definition: Vec<u8>,
-    /// Instances of the service.
+    /// Number of instances of the service.
     rows: usize,
     near: Option<NodeName>,
     limit: Option<usize>,
-    /// Whether proxies of a mesh are asked for, of which there are none.
+    /// Whether mesh proxies are requested, which herald does not have.
     in_mesh: bool,
     datacenter: Datacenter,
     grants: Arc<dyn Grants>,
@@ -274,7 +278,8 @@ impl Execution {
         }
     }
 
-    /// Hands the result to `work`. A large one waits for one of the `turns`.
+    /// Selects the instances and passes the result to `work`. A large result first waits for a
+    /// permit from the limiter.
     async fn run<T: Send + 'static>(
         self,
         turns: &Turns,
@@ -293,7 +298,7 @@ impl Execution {
         turns.run_for(rows, work).await?
     }
 
-    /// Selects the instances, and puts them in order.
+    /// Selects and orders the instances.
     fn select<'a>(
         &self,
         state: &'a State,
@@ -321,22 +326,23 @@ impl Execution {
                         .allow(Resource::SERVICE.read(instance.service.name.as_str()))
             })
             .collect();
+        // Instances on unreachable nodes are returned only if there are no others.
         if instances.iter().any(|(node, _)| !node.doubted) {
             instances.retain(|(node, _)| !node.doubted);
         }
-        // The sorts are stable: instances at the same distance stay shuffled.
+        // The sorts are stable, so instances at the same distance stay shuffled.
         instances.shuffle(&mut rand::rng());
         let mut instances: Vec<_> = selection
             .in_order(state, instances.into_iter(), |(node, _)| node)
             .collect();
-        // A node is nearest to itself, also before its place in the network is known.
+        // A node is nearest to itself, even before it has a coordinate.
         instances.sort_by_key(|(node, _)| self.near.as_ref() != Some(&node.node.name));
         instances.truncate(self.limit.unwrap_or(usize::MAX));
         instances
     }
 }
 
-/// Whether an instance has the health, the metadata and the tags that a query asks for.
+/// Returns whether an instance has the health, metadata and tags that a query requires.
 fn takes(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> bool {
     let health = if query.only_passing {
         HealthFilter::Passing
@@ -368,7 +374,7 @@ fn takes(query: &ServiceQuery<'_>, node: &NodeEntry, instance: &Instance) -> boo
             })
 }
 
-/// Finds the node from which distances count. The request goes before the definition.
+/// Returns the node from which distances are measured. The request overrides the definition.
 fn near(state: &State, query: &ServiceQuery<'_>, request: &ExecuteRequest<'_>) -> Option<NodeName> {
     let asked = &request.source.node;
     match if asked.is_empty() {

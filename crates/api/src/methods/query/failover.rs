@@ -1,4 +1,5 @@
-//! Runs a prepared query in other datacenters, one after the other, when no local instance is left.
+//! Executes a prepared query in other datacenters, one at a time, when no local instance is
+//! eligible.
 
 use std::time::Duration;
 
@@ -12,27 +13,27 @@ use crate::server::Server;
 use crate::wire::{DecodeError, QueryMeta, Text, answer_field, encode, record, with_header};
 use crate::{MethodError, ReadMeta, RemoteError};
 
-/// Name of the method on the agent RPC.
+/// The agent RPC method name.
 pub(crate) const EXECUTE_REMOTE: &str = "PreparedQuery.ExecuteRemote";
-/// Longest wait for one datacenter.
+/// Timeout for one datacenter.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 record! {
-    /// Tells how many places were asked.
+    /// Reports how many failover targets were tried.
     Attempts {
         "Failovers" count: u64,
     }
 }
 
-/// A place that a query fails over to.
+/// A failover destination.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Place<'a> {
     Datacenter(Datacenter),
-    /// A peered cluster. herald has none, so it counts as asked and has nothing.
+    /// A peered cluster. herald has no peering, so it counts as tried and empty.
     Peer(Text<'a>),
 }
 
-/// Gives the encoded result of the first datacenter that has instances, or else an empty one.
+/// Returns the encoded result of the first datacenter that has instances, or else an empty result.
 pub(super) async fn ask_others(
     server: &Server,
     context: &RequestContext,
@@ -68,7 +69,8 @@ pub(super) async fn ask_others(
     Ok(with_header(&encode(&empty), &QueryMeta::from(meta))?)
 }
 
-/// Lists the nearest datacenters and then the named places, each once, without unknown datacenters.
+/// Lists the nearest datacenters and then the named targets, omitting duplicates and unknown
+/// datacenters.
 fn places<'a>(failover: &QueryFailover<'a>, others: &[Datacenter]) -> Vec<Place<'a>> {
     let nearest = others.iter().take(failover.nearest.try_into().unwrap_or(0));
     let named = failover
@@ -91,7 +93,7 @@ fn places<'a>(failover: &QueryFailover<'a>, others: &[Datacenter]) -> Vec<Place<
         .collect()
 }
 
-/// Gives the encoded result of one datacenter; `None` if it has no instances.
+/// Returns the encoded result of one datacenter, or `None` if it has no instances.
 async fn ask(
     server: &Server,
     context: &RequestContext,
@@ -114,6 +116,8 @@ async fn ask(
     let answer = remote
         .read(&context, EXECUTE_REMOTE, &encode(request))
         .await;
+    // Remember the failure, so that the next queries skip this datacenter without waiting for a
+    // timeout.
     if answer.as_ref().is_err_and(|error| !error.is_refusal()) {
         remote.servers.note_failure(context.consistency);
     }

@@ -1,7 +1,8 @@
-//! `PreparedQuery`: stored questions for instances, which clients ask by name or id.
+//! `PreparedQuery.*` methods: stored service queries that clients execute by name or ID.
 //!
-//! `definition` has their fields, `template` fills in a name, and `execute` selects the instances;
-//! `failover` asks other datacenters for them. `run` has the requests and the result of a run.
+//! `definition` has a query's fields, `template` renders a template for a name, and `execute`
+//! selects the instances. `failover` tries other datacenters. `messages` has the requests and the
+//! result of an execution.
 
 mod definition;
 mod execute;
@@ -35,19 +36,19 @@ record! {
 }
 
 record! {
-    /// A read of one query by its id.
+    /// A read of one query by ID.
     QueryIdRequest<'a> {
         "QueryID" id: Text<'a>,
         flatten { options: QueryOptions<'a> }
     }
 }
 
-/// Changes one query, and gives its id.
+/// Creates, updates or deletes a query, and returns its ID.
 #[derive(Debug)]
 pub struct Apply(Operation);
 
 impl Apply {
-    /// Validates a new query, which has no id.
+    /// Validates a new query, which must not have an ID.
     pub fn create(query: PreparedQuery<'_>) -> Result<Self, MethodError> {
         if !query.id.is_empty() {
             return Err(MethodError::invalid(
@@ -57,7 +58,7 @@ impl Apply {
         Ok(Self(Operation::Create(validated(query)?, COUNT_MAX)))
     }
 
-    /// Validates a query that replaces the one with its id.
+    /// Validates a query that replaces the one with the same ID.
     pub fn update(query: PreparedQuery<'_>) -> Result<Self, MethodError> {
         Ok(Self(Operation::Update(validated(query)?)))
     }
@@ -115,7 +116,8 @@ impl Write for Apply {
         })
     }
 
-    /// Asks for the old and the new name. A query without a name belongs to the node of its session.
+    /// Requires write permission on both the old and the new name. An unnamed query belongs to its
+    /// session's node.
     fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
         let old = state.queries.find(self.id()).map(|row| &row.value.0);
         let right = |query: &'a Query| match query.session.and_then(|id| state.sessions.find(id)) {
@@ -126,7 +128,8 @@ impl Write for Apply {
         };
         let mut rights: Vec<_> = old.into_iter().chain(self.new_query()).map(right).collect();
         if old.is_none() && !matches!(self.0, Operation::Create(..)) {
-            // The leader may already have the query that this server lacks, under any name.
+            // The leader may already have the query, under a name that this server does not know
+            // yet.
             rights.push(Resource::QUERY.write(""));
         }
         rights
@@ -169,7 +172,8 @@ impl Write for Apply {
     }
 }
 
-/// Lists the queries by id. Those without a name need the right to read all: their ids are secrets.
+/// Lists the queries, ordered by ID. Unnamed queries require permission to read all queries,
+/// because their IDs are secrets.
 #[derive(Debug)]
 pub struct List(Vec<Arc<str>>);
 
@@ -208,7 +212,7 @@ impl Read for List {
     }
 }
 
-/// Lists the query with an id.
+/// Lists the query with a given ID.
 #[derive(Debug)]
 pub struct Get(String);
 
@@ -250,7 +254,7 @@ impl Read for Get {
     }
 }
 
-/// Shows the query that a name or id would run, with its template filled in.
+/// Returns the query that a name or ID would execute, with its template rendered.
 #[derive(Debug)]
 pub struct Explain(String);
 
@@ -286,7 +290,7 @@ impl Read for Explain {
     }
 }
 
-/// Validates a definition. A template must be able to fill in its own name.
+/// Validates a definition. A template must render successfully for its own name.
 fn validated(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
     let query = definition.clone().into_query()?;
     if query.is_template {
@@ -296,7 +300,7 @@ fn validated(mut definition: PreparedQuery<'_>) -> Result<Query, MethodError> {
     Ok(query)
 }
 
-/// Demands the right to read a query. One without a name is open to all who know its id.
+/// Checks permission to read a query. Anyone who knows its ID may read an unnamed query.
 fn require_read(row: &QueryRow, grants: &dyn Grants) -> Result<(), MethodError> {
     let query = &row.value.0;
     let is_allowed = !query.is_named() || grants.allow(Resource::QUERY.read(&query.name));

@@ -1,4 +1,4 @@
-//! The requests that run a prepared query, and its result.
+//! The requests that execute a prepared query, and its result.
 
 use herald_types::Datacenter;
 
@@ -6,24 +6,24 @@ use super::definition::{PreparedQuery, QueryDns};
 use crate::wire::{CheckServiceNode, QueryOptions, QuerySource, Text, record};
 
 record! {
-    /// Runs or explains a query.
+    /// A request to execute or explain a query.
     ExecuteRequest<'a> {
         "QueryIDOrName" name: Text<'a>,
         "Limit" limit: i64,
         "Connect" connect: bool,
-        // The client's address, and the node that it wants to be near.
+        // The client's address, and the node to sort by distance from.
         "Source" source: QuerySource<'a>,
-        // The agent that the client asked.
+        // The agent that received the client's request.
         "Agent" agent: QuerySource<'a>,
         flatten { options: QueryOptions<'a> }
     }
 }
 
 record! {
-    /// The instances that a query selects, in its order.
+    /// The instances that a query selected, in order.
     QueryResult<'a> {
         "Service" service: Text<'a>,
-        // Never nil: agents of Consul would show `null`.
+        // Never nil, or Consul agents would return `null`.
         "Nodes" nodes: Vec<CheckServiceNode<'a>>,
         "DNS" dns: QueryDns<'a>,
         "Datacenter" datacenter: Text<'a>,
@@ -33,12 +33,12 @@ record! {
 }
 
 record! {
-    /// Runs the query of another datacenter, which has no instance left.
+    /// A request to execute the query of another datacenter that has no eligible instance.
     RemoteRequest<'a> {
         "Query" query: PreparedQuery<'a>,
         "Limit" limit: i64,
         "Connect" connect: bool,
-        // Only servers of herald sort by it.
+        // Only herald servers sort by it.
         "Source" source: QuerySource<'a> [later],
         flatten { options: QueryOptions<'a> }
     }
@@ -57,7 +57,7 @@ impl<'a> RemoteRequest<'a> {
 }
 
 impl<'a> QueryResult<'a> {
-    /// Makes the result of a query without instances.
+    /// Creates a result without instances.
     pub(super) fn empty(query: &PreparedQuery<'a>, datacenter: &'a Datacenter) -> Self {
         Self {
             service: query.service.service.clone(),

@@ -1,4 +1,4 @@
-//! Templates: fills the name that was asked for into the texts of a definition.
+//! Prepared query templates: substitutes the requested name into a definition's strings.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -8,14 +8,14 @@ use herald_types::{Pattern, PatternError};
 use super::definition::{PreparedQuery, ServiceQuery};
 use crate::wire::Text;
 
-/// The only type of template.
+/// The only supported template type.
 const PREFIX_MATCH: &str = "name_prefix_match";
-/// Most compiled expressions that a server keeps.
+/// Maximum number of compiled regular expressions that a server caches.
 const PATTERNS_MAX: usize = 128;
-/// Most groups of an expression. Each one adds to the cost of every step of a match.
+/// Maximum number of capture groups. Each group adds to the cost of every matching step.
 const GROUPS_MAX: usize = 16;
 
-/// A mistake in a template. Nothing changed; the same template is refused again.
+/// An invalid template. No state changed; a retry fails again.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum TemplateError {
     #[error("failed compiling template: Bad Template.Type '{0}'")]
@@ -31,7 +31,8 @@ pub(super) enum TemplateError {
     Format(String),
 }
 
-/// Compiled expressions by their text: compiling one takes longer than running a query.
+/// A cache of compiled regular expressions, since compiling one takes longer than executing a
+/// query.
 #[derive(Debug, Default)]
 pub(super) struct Patterns(Mutex<HashMap<String, Pattern>>);
 
@@ -41,6 +42,7 @@ impl Patterns {
         if let Some(pattern) = kept().get(expression) {
             return Ok(pattern.clone());
         }
+        // Compile without holding the lock, so that other queries are not blocked.
         let pattern = Pattern::new(expression)?;
         if pattern.group_count() > GROUPS_MAX {
             return Err(TemplateError::Groups);
@@ -54,7 +56,7 @@ impl Patterns {
     }
 }
 
-/// Fills in a template for `name`, which begins with the template's own name in any case.
+/// Renders a template for `name`, which starts with the template's own name, ignoring case.
 pub(super) fn fill(
     query: &mut PreparedQuery<'_>,
     name: &str,
@@ -83,7 +85,7 @@ pub(super) fn fill(
     Ok(())
 }
 
-/// Lists the texts in which variables count. Keys of maps are not among them.
+/// Returns the strings in which variables are substituted. Map keys are excluded.
 fn texts<'s, 'a>(service: &'s mut ServiceQuery<'a>) -> impl Iterator<Item = &'s mut Text<'a>> {
     let failover = &mut service.failover;
     let lists = [
@@ -102,16 +104,17 @@ fn texts<'s, 'a>(service: &'s mut ServiceQuery<'a>) -> impl Iterator<Item = &'s 
         .chain(targets.flat_map(|target| [&mut target.peer, &mut target.datacenter]))
 }
 
-/// The values of the variables for one name.
+/// The values of the template variables for one name.
 struct Variables<'a> {
     name: &'a str,
     prefix: &'a str,
-    /// The groups of the template's expression; none if it does not match.
+    /// The capture groups of the template's regular expression; empty if it does not match.
     groups: Vec<&'a str>,
 }
 
 impl Variables<'_> {
-    /// Replaces each `${…}` in `text`; `$${` stands for `${`. `None` if one is unknown or not closed.
+    /// Replaces each `${…}` in `text`; `$${` is an escaped `${`. Returns `None` if a variable is
+    /// unknown or unterminated.
     fn fill(&self, mut text: &str) -> Option<String> {
         let mut filled = String::new();
         while let Some((before, after)) = text.split_once("${") {
@@ -150,7 +153,7 @@ impl Variables<'_> {
 mod tests {
     use super::*;
 
-    /// Fills in the service of a template `geo-`.
+    /// Renders `text` as the service name of a template called `geo-`.
     fn filled(text: &str, name: &str) -> Result<String, TemplateError> {
         let mut query = PreparedQuery {
             name: "geo-".into(),

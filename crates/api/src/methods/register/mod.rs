@@ -12,16 +12,16 @@ use crate::server::Server;
 use crate::wire::{DeregisterRequest, NodeService, OwnDeregisterRequest, RegisterRequest, encode};
 use crate::{MethodError, Resource, Right};
 
-/// Longest wait until the pool knows whether a node has taken the place of another one.
+/// Maximum wait for gossip to determine whether a node has replaced another one.
 const SETTLED: Duration = Duration::from_millis(1_500);
-/// Time between two looks whether it does.
+/// Polling interval during that wait.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Adds or replaces a node, and with it a service and checks.
+/// Adds or replaces a node, optionally with a service and checks.
 #[derive(Debug)]
 pub struct Register {
     registration: Box<Registration>,
-    /// Whether an agent sent it, which must not write to the node of another one.
+    /// Whether the request came from an agent, which must not write to another agent's node.
     by_agent: bool,
     in_mesh: bool,
 }
@@ -72,7 +72,7 @@ impl Write for Register {
                 registration.node.id,
             )
             .await?;
-            // A registration that replaces the node asks the same by itself.
+            // A registration that updates the node performs the same ownership check by itself.
             operations.extend(own.filter(|_| registration.skip_node_update));
         }
         warn_of_names(&registration, &server.reader.catalog());
@@ -89,17 +89,17 @@ impl Write for Register {
     }
 }
 
-/// Removes a node, a service or a check; a missing entry is no error.
+/// Removes a node, a service or a check. A missing entry is not an error.
 #[derive(Debug)]
 pub struct Deregister {
     what: Deregistration,
-    /// The machine whose agent removes its own entry. Agents of Consul do not tell it.
+    /// The node ID of the agent that is removing its own entry. Consul agents do not send it.
     machine: Option<NodeId>,
     by_agent: bool,
 }
 
 impl Deregister {
-    /// Removes `what`; with a `machine`, only while the node is that machine's.
+    /// Creates a deregistration. If a node ID is given, it applies only while the node has that ID.
     pub fn by(machine: Option<NodeId>, what: Deregistration) -> Self {
         Self {
             what,
@@ -147,7 +147,7 @@ impl Write for Deregister {
     }
 }
 
-/// Lists the rights for all that a registration writes, and for the entries that it replaces.
+/// Returns the permissions needed for everything that a registration writes or replaces.
 pub(crate) fn rights_to_register<'a>(
     registration: &'a Registration,
     state: &'a State,
@@ -156,7 +156,7 @@ pub(crate) fn rights_to_register<'a>(
     let (mut host, mut rights) = (state.catalog.node(&node.name), Vec::new());
     if !registration.skip_node_update || host.is_none() {
         rights.push(Resource::NODE.write(node.name.as_str()));
-        // A known id under a new name renames that node.
+        // A known ID with a new name renames that node.
         let renamed = node.id.and_then(|id| state.catalog.node_by_id(id));
         rights.extend(renamed.map(|entry| right_to_change(entry, None)));
         host = renamed.or(host);
@@ -178,7 +178,7 @@ pub(crate) fn rights_to_register<'a>(
     rights
 }
 
-/// Lists the rights for a removal.
+/// Returns the permissions needed for a deregistration.
 pub(crate) fn rights_to_deregister<'a>(
     what: &'a Deregistration,
     state: &'a State,
@@ -194,7 +194,8 @@ pub(crate) fn rights_to_deregister<'a>(
     vec![right_to_change(host, owner)]
 }
 
-/// Gives the right to change an instance on `host`, or the node itself if there is no such instance.
+/// Returns the permission to change an instance on `host`, or the node itself if there is no such
+/// instance.
 fn right_to_change<'a>(host: &'a NodeEntry, instance: Option<&ServiceId>) -> Right<'a> {
     match instance.and_then(|id| host.instance(id)) {
         Some(instance) => Resource::SERVICE.write(instance.service.name.as_str()),
@@ -202,17 +203,19 @@ fn right_to_change<'a>(host: &'a NodeEntry, instance: Option<&ServiceId>) -> Rig
     }
 }
 
-/// Makes the operation by which the calling agent claims `node` for the machine `id`.
+/// Builds the operation that asserts that `node` belongs to the calling agent, whose node ID is
+/// `id`.
 ///
 /// # Errors
-/// The pool has refused the name to an agent at this address: another one has it, and answers.
+/// Fails if gossip has rejected the name for an agent at the caller's address, because another live
+/// agent has it.
 async fn claim(
     server: &Server,
     context: &RequestContext,
     node: &NodeName,
     id: Option<NodeId>,
 ) -> Result<Option<Operation>, MethodError> {
-    // The agent may just have replaced another one: give the pool time to find out.
+    // The agent may have just replaced another one, so give gossip time to find out.
     let until = clock::now() + SETTLED;
     while server.reader.catalog().is_taken(node, id) && clock::now() < until {
         tokio::time::sleep(LOOK).await;
@@ -234,8 +237,8 @@ async fn claim(
     Ok(id.map(|id| Operation::Own(node.clone(), id)))
 }
 
-/// Says in the log which names of a registration clients will have trouble with; once for each
-/// name, not at every write: only what `known`, the catalog so far, does not have.
+/// Warns about names in a registration that will cause trouble for clients. Only names missing from
+/// the `known` catalog are logged, so that each is reported once rather than on every write.
 fn warn_of_names(registration: &Registration, known: &Catalog) {
     let node = &registration.node.name;
     if known.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {
@@ -250,7 +253,7 @@ fn warn_of_names(registration: &Registration, known: &Catalog) {
             .node(node)
             .is_none_or(|it| it.instance(&service.id).is_none())
     {
-        // An agent of Consul has accepted it, and the instance must not get lost for that.
+        // A Consul agent has accepted the value, and the instance must not be lost because of it.
         tracing::warn!(service = %service.name, "{error}; it has no effect");
     }
     if let Some(service) = &registration.service

@@ -1,4 +1,4 @@
-//! Registrations of real agents, and ones that are wrong.
+//! Tests of registrations from real agents, and of invalid ones.
 
 use std::net::Ipv4Addr;
 
@@ -14,7 +14,7 @@ use crate::wire::{
     ServiceRequest, Text, Weights,
 };
 
-/// A registration of node `n1`.
+/// Builds a registration of node `n1`.
 fn request<'a>() -> RegisterRequest<'a> {
     RegisterRequest {
         datacenter: "dc1".into(),
@@ -41,7 +41,7 @@ async fn checks(fixture: &Fixture, node: &str) -> Vec<u8> {
     fixture.ask("Health.NodeChecks", &node_request(node)).await
 }
 
-/// The error of a registration, which must have one.
+/// Returns the error of a registration that must fail.
 async fn error(fixture: &Fixture, request: &RegisterRequest<'_>) -> String {
     let answer = fixture.call("Catalog.Register", &written(request)).await;
     match answer {
@@ -50,14 +50,14 @@ async fn error(fixture: &Fixture, request: &RegisterRequest<'_>) -> String {
     }
 }
 
-/// Sees to it that a service is the one that was sent, but for its indexes.
+/// Asserts that a stored service equals the one that was sent, except for its indexes.
 fn assert_kept(mut kept: NodeService<'_>, sent: &NodeService<'_>) {
     (kept.create_index, kept.modify_index) = (0, 0);
     assert_eq!(&kept, sent);
 }
 
-/// Agents compare what a server has with what they have sent, nil and empty told apart, and register
-/// all again that is not the same, once a minute or so.
+/// About once a minute, agents compare the server's copy with what they sent, distinguishing nil
+/// from empty, and register anything that differs again.
 #[tokio::test]
 async fn what_an_agent_has_registered_comes_back_as_it_was_sent() {
     let fixture = Fixture::new().await;
@@ -68,7 +68,7 @@ async fn what_an_agent_has_registered_comes_back_as_it_was_sent() {
         }
         let sent: RegisterRequest<'_> = read(&call.request);
         if sent.service.as_ref().is_some_and(|it| it.weights.is_none()) {
-            // Of another client, which leaves out more than agents do.
+            // Sent by another client, which omits more fields than agents do.
             continue;
         }
         fixture.ask("Catalog.Register", &sent).await;
@@ -101,7 +101,7 @@ async fn what_an_agent_has_registered_comes_back_as_it_was_sent() {
     assert_eq!((nodes, services_kept, checks_kept), (1, 2, 2));
 }
 
-/// A value as agents write it.
+/// Encodes a JSON value as msgpack, as agents do.
 fn packed(value: &Value) -> Vec<u8> {
     fn put(value: &Value, writer: &mut Writer<'_>) {
         match value {
@@ -129,7 +129,7 @@ fn packed(value: &Value) -> Vec<u8> {
     octets
 }
 
-/// A service as agents of Consul 1.16 send it: every field, most of them zero.
+/// A service as Consul 1.16 agents send it: with every field, most of them zero.
 fn newer_service() -> Value {
     json!({
         "ID": "web", "Service": "web", "Tags": [], "Meta": {}, "Port": 80, "Address": "",
@@ -255,7 +255,7 @@ async fn a_service_with_nothing_is_nil_on_its_node_and_empty_in_rows_of_services
     assert_eq!(row.service_tagged_addresses, None);
 }
 
-/// Agents of the reference do not say whose node they write to.
+/// Consul agents do not say whose node they are writing to.
 #[tokio::test]
 async fn an_agent_that_was_refused_its_name_changes_nothing_of_the_node_that_has_it() {
     let other = Ipv4Addr::new(127, 0, 0, 99);
@@ -456,8 +456,8 @@ async fn a_service_of_a_mesh_is_registered_as_a_usual_one() {
     assert_eq!((&*kept.kind, kept.port), ("connect-proxy", 21_000));
 }
 
-/// An agent that lets others change the tags of a service copies them from the answer: its copy of
-/// none is an empty list, and to be told nil would make it register again and again.
+/// With `EnableTagOverride`, an agent copies the tags from the response. Its copy of no tags is an
+/// empty list, so nil would make it re-register forever.
 #[tokio::test]
 async fn tags_that_others_may_change_are_never_nil() {
     let fixture = Fixture::new().await;

@@ -1,4 +1,5 @@
-//! `Session`: the holders of locks. `record` has their form on the wire, `timers` ends them in time.
+//! `Session.*` methods. Sessions hold locks; `record` has their wire form, and `timers` expires
+//! them.
 
 mod record;
 mod timers;
@@ -18,11 +19,11 @@ use herald_store::session::{Operation, Session, SessionId, Sessions};
 use herald_store::{Scope, State};
 use herald_types::{Datacenter, NodeName, RequestContext, duration};
 
-/// A longer lock-delay gets a warning in the log.
+/// A longer lock-delay logs a warning.
 const LOCK_DELAY_USUAL_MAX: Duration = Duration::from_secs(60);
-/// Longest wait for the leader's timers, which only adorn an answer.
+/// Timeout for fetching the leader's timers, which are only informational.
 const TIME_LEFT_WAIT: Duration = Duration::from_secs(1);
-/// Longest wait of a follower for the leader's answer to a renewal; then it asks once more.
+/// How long a follower waits for the leader to process a renewal before it retries once.
 const RENEW_WAIT: Duration = Duration::from_secs(2);
 
 impl Row for SessionRecord<'_> {
@@ -31,10 +32,10 @@ impl Row for SessionRecord<'_> {
     }
 }
 
-/// Creates a session and replies with its id, or destroys one and replies with the empty text.
+/// Creates a session and replies with its ID, or destroys one and replies with an empty string.
 #[derive(Debug)]
 pub struct Apply {
-    /// `None` destroys a session whose id is no UUID.
+    /// `None` for a destroy whose ID is not a UUID, which does nothing.
     operation: Option<Operation>,
     request: Vec<u8>,
 }
@@ -65,7 +66,7 @@ impl Write for Apply {
     fn rights<'a>(&'a self, state: &'a State) -> Vec<Right<'a>> {
         match &self.operation {
             Some(Operation::Create(new)) => vec![Resource::SESSION.write(new.node.as_str())],
-            // The leader may have a session that this server lacks, of any node.
+            // The leader may have a session that this server has not seen yet, on any node.
             Some(Operation::End(id)) => {
                 vec![right_on(*id, state).unwrap_or(Resource::SESSION.write(""))]
             }
@@ -86,7 +87,7 @@ impl Write for Apply {
     }
 }
 
-/// Refuses a session beyond this server's limits.
+/// Rejects a session that exceeds this server's limits.
 fn admit(session: &Session, state: &State, limits: Limits) -> Result<(), MethodError> {
     let (node, (ttl, _)) = (&session.node, &session.ttl);
     if !ttl.is_zero() && !(limits.session_ttl_min..=SESSION_TTL_MAX).contains(ttl) {
@@ -96,6 +97,7 @@ fn admit(session: &Session, state: &State, limits: Limits) -> Result<(), MethodE
         return Err(MethodError::Matched(text));
     }
     let limit = limits.node_sessions_max;
+    // Check the total first, to avoid listing the node's sessions in the common case.
     if state.sessions.count() >= limit && state.sessions.of_node(node).len() >= limit {
         return Err(MethodError::TooMany(format!(
             "failed inserting session: node {:?} has {limit} sessions, which is the limit \
@@ -110,13 +112,13 @@ fn admit(session: &Session, state: &State, limits: Limits) -> Result<(), MethodE
     Ok(())
 }
 
-/// Gives the right to change a session, if this server has the session.
+/// Returns the permission to change a session, if this server has the session.
 fn right_on(id: SessionId, state: &State) -> Option<Right<'_>> {
     let row = state.sessions.find(id)?;
     Some(Resource::SESSION.write(row.value.node.as_str()))
 }
 
-/// Starts the time of a session again, in the leader's memory alone. The reply is a [`RenewReply`].
+/// Resets a session's TTL, in the leader's memory only. The reply is a [`RenewReply`].
 #[derive(Debug)]
 pub struct Renew(Option<SessionId>);
 
@@ -144,7 +146,7 @@ impl Write for Renew {
             ..context.clone()
         };
         let ask = || server.ask_leader(&context, Self::METHOD, || self.request());
-        // The leader may have died just now, and a second renewal does no harm.
+        // The leader may have just died, and renewing twice is harmless.
         let answer = match ask().await {
             Err(error @ MethodError::Remote(_)) if !error.is_refusal() => ask().await,
             answer => answer,
@@ -169,9 +171,10 @@ impl Write for Renew {
     }
 }
 
-/// Asks the leader how long a key's lock-delay still lasts; for the empty key, how long each session.
+/// Asks the leader for the remaining lock-delay of a key or, for the empty key, the remaining time
+/// of each session.
 ///
-/// Only herald has this method. Its reply maps the key, or the ids, to nanoseconds.
+/// Only herald has this method. The reply maps the key, or the session IDs, to nanoseconds.
 #[derive(Debug)]
 pub(crate) struct TimeLeft(String);
 
@@ -222,7 +225,8 @@ impl Write for TimeLeft {
 }
 
 impl Api {
-    /// Gives the reply of [`TimeLeft`] in whole tenths of a second; nothing unless it comes quickly.
+    /// Returns the reply of [`TimeLeft`], rounded up to tenths of a second. Returns an empty map if
+    /// the call fails or is slow.
     pub async fn time_left(
         &self,
         context: &RequestContext,
@@ -276,7 +280,7 @@ impl Read for Get {
     }
 }
 
-/// Lists all sessions by id.
+/// Lists all sessions, ordered by ID.
 #[derive(Debug)]
 pub struct List;
 
@@ -307,7 +311,7 @@ impl Read for List {
     }
 }
 
-/// Lists the sessions of a node by id.
+/// Lists the sessions of a node, ordered by ID.
 #[derive(Debug)]
 pub struct OfNode(Option<NodeName>);
 

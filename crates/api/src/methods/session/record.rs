@@ -13,8 +13,8 @@ use crate::MethodError;
 use crate::config::SESSION_TTL_MAX;
 use crate::wire::{QueryMeta, QueryOptions, Text, filled, nanoseconds, record};
 
-/// Most octets of a session's texts: the sessions of one node must not fill the memory of all.
-/// `consul lock` puts its whole command into the name.
+/// Maximum combined size of a session's name and TTL, so that one node's sessions cannot exhaust
+/// memory. It is generous because `consul lock` puts its whole command into the name.
 const TEXT_OCTETS_MAX: usize = 8_192;
 
 record! {
@@ -31,13 +31,13 @@ record! {
         "ServiceChecks" service_checks: Option<Vec<ServiceCheck<'a>>>,
         "CreateIndex" create_index: u64,
         "ModifyIndex" modify_index: u64,
-        // The agent that answers HTTP adds it, from the leader's timers.
+        // Filled in from the leader's timers by the agent that serves the HTTP request.
         "ExpiresIn" expires_in: i64 [later] => duration,
     }
 }
 
 record! {
-    /// Names the check of a service.
+    /// Identifies a service check.
     ServiceCheck<'a> {
         "ID" id: Text<'a>,
         "Namespace" namespace: Text<'a>,
@@ -53,7 +53,7 @@ record! {
 }
 
 record! {
-    /// Names one session. Agents send its id under both keys; either one counts.
+    /// Identifies one session. Agents send the ID under both keys; either is accepted.
     SessionRequest<'a> {
         "Session" session: Text<'a>,
         "SessionID" id: Text<'a>,
@@ -62,7 +62,7 @@ record! {
 }
 
 record! {
-    /// The renewed session; none if it has ended.
+    /// The renewed session, or none if it has been invalidated.
     RenewReply<'a> {
         "Sessions" sessions: Option<Vec<SessionRecord<'a>>>,
         flatten { meta: QueryMeta<'a> }
@@ -70,7 +70,7 @@ record! {
 }
 
 impl<'a> SessionRequest<'a> {
-    /// Names the session `id`.
+    /// Creates a request for the session `id`.
     pub fn new(id: &'a str) -> Self {
         Self {
             session: id.into(),
@@ -79,14 +79,14 @@ impl<'a> SessionRequest<'a> {
         }
     }
 
-    /// Gives the id. A text that is no UUID names a session that does not exist.
+    /// Returns the ID, or `None` if it is not a UUID and so names no session.
     pub(super) fn id(&self) -> Option<SessionId> {
         self.id.parse().or_else(|_| self.session.parse()).ok()
     }
 }
 
 impl<'a> SessionRecord<'a> {
-    /// Shows a row of the store.
+    /// Creates the record for a stored session.
     pub(super) fn new(row: &'a Row<Session>) -> Self {
         let session = &row.value;
         let texts = |ids: &'a [CheckId]| ids.iter().map(|id| Text::from(id.as_str()));
@@ -110,7 +110,7 @@ impl<'a> SessionRecord<'a> {
         }
     }
 
-    /// Gives the session that this record asks for, with a new id.
+    /// Validates the record and returns the session to create, with a new ID.
     pub(super) fn validate(&self) -> Result<Session, MethodError> {
         let invalid = MethodError::Invalid;
         if self.node.is_empty() {
@@ -127,7 +127,7 @@ impl<'a> SessionRecord<'a> {
                 "Invalid session: Name and TTL may have at most {TEXT_OCTETS_MAX} octets"
             )));
         }
-        // No request can end a lock-delay, so a slip must not make a key unlockable for years.
+        // No request can end a lock-delay, so a typo must not block a key for years.
         let lock_delay = u64::try_from(self.lock_delay)
             .ok()
             .map(Duration::from_nanos);

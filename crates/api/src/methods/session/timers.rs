@@ -1,7 +1,7 @@
-//! Counts down sessions and lock-delays on the leader, and ends them by commands.
+//! Tracks session TTLs and lock-delays on the leader, and expires them through Raft commands.
 //!
-//! **Invariant**: no time is ever shorter than promised. The timers run on the monotonic clock, and each
-//! leadership starts all of them from their whole length.
+//! **Invariant**: no TTL or lock-delay is ever shorter than promised. The timers use the monotonic
+//! clock, and each new leader restarts them at their full length.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,43 +22,45 @@ use herald_types::{Index, RequestContext};
 use crate::server::Server;
 use crate::{Api, MethodError};
 
-/// A session ends after this many times its TTL, as in Consul. Clients count on that.
+/// A session expires after this multiple of its TTL, as in Consul. Clients rely on that.
 const TTL_FACTOR: u32 = 2;
-/// Sessions, and lock-delays, that one command ends: bounds its size in the log.
+/// Maximum number of sessions or lock-delays expired by one command, which bounds its size in the
+/// log.
 const ENDS_MAX: usize = 256;
-/// After a pass over all timers the task rests so many times as long, which bounds its share of a core.
+/// After a scan of all timers, the task idles for this multiple of the scan's duration, which
+/// bounds its CPU use.
 const REST_FACTOR: u32 = 20;
-/// Pause after a command that failed.
+/// Delay before retrying a failed command.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Names a timer by the index that started it, and by its length.
+/// Identifies a timer by the index that started it and by its length.
 pub(super) type Timer = (Index, Duration);
 
-/// The deadlines of one leadership.
+/// The timer deadlines of one leadership term.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     term: u64,
     deadlines: HashMap<Timer, Instant>,
 }
 
-/// Gives the timer of a session, if it has a TTL.
+/// Returns the timer of a session, if it has a TTL.
 pub(super) fn of_session(row: &Row<Session>) -> Option<Timer> {
     let (ttl, _) = row.value.ttl;
     (!ttl.is_zero()).then_some((row.modify_index, ttl * TTL_FACTOR))
 }
 
-/// Gives the timer of a lock-delay.
+/// Returns the timer of a lock-delay.
 pub(super) fn of_delay(row: &Row<Duration>) -> Timer {
     (row.modify_index, row.value)
 }
 
-/// Works on the timers of the present term, on a server that leads.
+/// Runs `work` on the timers of the current term. For use on the leader.
 pub(super) fn with<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
     let timers = server.unreplicated::<Mutex<Timers>>();
     let mut timers: MutexGuard<'_, Timers> = timers.lock().expect("no holder panics");
     let term = server.raft.status().term;
     if timers.term != term {
-        // Another server may have led meanwhile, and taken renewals.
+        // Another server may have been the leader in between, and accepted renewals.
         let deadlines = HashMap::new();
         *timers = Timers { term, deadlines };
     }
@@ -66,13 +68,14 @@ pub(super) fn with<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T
 }
 
 impl Timers {
-    /// Gives the time that a timer has left. One that has not started yet has all of it.
+    /// Returns a timer's remaining time, which is its full length if it has not started yet.
     pub(super) fn left(&self, timer: Timer) -> Duration {
         let deadline = self.deadlines.get(&timer);
         deadline.map_or(timer.1, |it| it.saturating_duration_since(clock::now()))
     }
 
-    /// Starts a timer again, unless it has run out: its end may be on its way into the log.
+    /// Restarts a timer and returns `true`, unless it has expired: its expiry may already be on its
+    /// way into the log.
     pub(super) fn renew(&mut self, timer: Timer) -> bool {
         let runs = !self.left(timer).is_zero();
         if runs {
@@ -81,8 +84,10 @@ impl Timers {
         runs
     }
 
-    /// Keeps a timer for each session and lock-delay; gives the commands that are due, and the next deadline.
+    /// Syncs the timers with the sessions and lock-delays in `state`. Returns the commands that are
+    /// due, and the next deadline.
     fn follow(&mut self, state: &State) -> (Vec<Vec<Operation>>, Option<Instant>) {
+        // Rebuild the map, which drops the timers of entries that no longer exist.
         let (now, before) = (clock::now(), std::mem::take(&mut self.deadlines));
         let mut is_due = |timer: Timer| {
             let deadline = before.get(&timer).copied().unwrap_or(now + timer.1);
@@ -107,7 +112,7 @@ impl Timers {
     }
 }
 
-/// Has a server end sessions and lock-delays whenever it leads.
+/// Starts the task that expires sessions and lock-delays while this server is the leader.
 pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     let Ok(server) = api.server().cloned() else {
         return;
@@ -125,7 +130,7 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
                 () = lead(&server, &expired) => {}
                 _ = status.wait_for(|status| !status.leads() || status.term != term) => {}
             }
-            // Nobody could renew while this server had no majority.
+            // No client could renew while this server had no quorum, so all timers start over.
             with(&server, |timers| timers.deadlines = HashMap::new());
         }
     });
@@ -171,7 +176,8 @@ async fn commit(
             .iter()
             .filter(|end| matches!(end, Operation::Session(_)));
         let count = sessions.count() as u64;
-        // A leader that was paused has missed renewals: its successor must not take this command.
+        // A leader that was paused has missed renewals, so its successor must not accept this
+        // command.
         server
             .commit_as_leader(&RequestContext::default(), ends)
             .await?;

@@ -1,5 +1,5 @@
-//! `Status`: the leader and its peers. Every server answers from what it knows itself, also without a
-//! leader.
+//! `Status.*` methods: the leader and its peers. Every server answers from its own knowledge, even
+//! without a leader.
 
 use std::time::Duration;
 
@@ -13,10 +13,10 @@ use crate::server::Server;
 use crate::wire::{HeartbeatRequest, QueryMeta, RaftStats, encode, record};
 use crate::{MethodError, Resource, Right};
 
-/// Term of a log that one server orders by itself, and has since its start.
+/// The fixed term that `Status.RaftStats` reports.
 const TERM: u64 = 1;
 
-/// Answers nothing: shows that the server takes calls.
+/// Returns nothing; shows that the server accepts calls.
 #[derive(Debug)]
 pub(crate) struct Ping;
 
@@ -28,7 +28,7 @@ impl Lookup for Ping {
     fn answer(_: &Server) {}
 }
 
-/// Gives the leader's address, or an empty text.
+/// Returns the leader's address, or an empty string.
 #[derive(Debug)]
 pub struct Leader;
 
@@ -58,7 +58,8 @@ impl Lookup for Peers {
 }
 
 record! {
-    /// The servers of the cluster. herald does not keep the index of their last change, and tells 0.
+    /// The servers of the cluster. herald does not track the index of the last membership change,
+    /// and reports 0.
     RaftServers {
         "Servers" servers: Vec<RaftServer>,
         "Index" index: u64,
@@ -77,7 +78,7 @@ record! {
     }
 }
 
-/// Lists the servers with their ids and votes.
+/// Lists the servers with their IDs and voting status.
 #[derive(Debug)]
 pub struct Configuration;
 
@@ -106,7 +107,7 @@ impl Lookup for Configuration {
     }
 }
 
-/// Lists the addresses of the servers that vote. Only herald has this method.
+/// Lists the addresses of the voters. Only herald has this method.
 #[derive(Debug)]
 pub(crate) struct Voters;
 
@@ -121,7 +122,7 @@ impl Lookup for Voters {
     }
 }
 
-/// Tells how far this server's log is applied.
+/// Reports how far this server has applied its log.
 #[derive(Debug)]
 pub(crate) struct Stats;
 
@@ -139,8 +140,9 @@ impl Lookup for Stats {
     }
 }
 
-/// `Status.Heartbeat`: a stale long poll of the service `consul` without its rows. It also ends when
-/// this server knows no leader, so an agent may count itself fresh while the call waits.
+/// Serves `Status.Heartbeat`: a stale blocking query on the `consul` service that returns no rows.
+/// It also returns when this server knows no leader, so an agent may consider itself up to date
+/// while the call is pending.
 pub(super) async fn heartbeat(methods: &Methods, call: Call<'_>) -> CallResult {
     let request: HeartbeatRequest = decode(call)?;
     let keys =

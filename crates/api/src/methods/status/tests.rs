@@ -1,4 +1,5 @@
-//! Recorded answers; those of the server at the recorded address are the same, octet for octet.
+//! Tests against recorded responses, which a server at the recorded address must match byte for
+//! byte.
 
 use super::*;
 use crate::methods::fixture::{Fixture, read, recorded};

@@ -1,4 +1,4 @@
-//! What agents of later releases of Consul ask for, which the recorded ones do not.
+//! Tests of request fields that newer Consul releases send and the recordings do not cover.
 
 use herald_rpc::Fault;
 
@@ -9,7 +9,7 @@ use crate::wire::{
     ServiceNodesReply, ServiceRequest, ServicesReply, StateRequest,
 };
 
-/// A node with an instance of `web` that has the tag `tag`, a check of its own, and one of the node.
+/// Registers a node with a `web` instance tagged `tag`, a service check and a node check.
 fn instance<'a>(node: &'a str, tag: &'a str, [own, of_node]: [&'a str; 2]) -> RegisterRequest<'a> {
     let check = |id: &'a str, status: &'a str, service: &'a str| HealthCheck {
         node: node.into(),
@@ -49,7 +49,7 @@ async fn filled() -> Fixture {
     fixture
 }
 
-/// Reads that name a peer, or a filter.
+/// Builds read options with a peer name and a filter.
 fn options<'a>(peer: &'a str, filter: &'a str) -> QueryOptions<'a> {
     QueryOptions {
         peer_name: peer.into(),
@@ -180,7 +180,7 @@ async fn a_filter_leaves_services_with_a_matching_instance_and_the_tags_of_those
             assert_eq!(name, "web");
             tags
         });
-        // Their order tells of changes.
+        // The order of the tags varies with changes.
         let mut tags: Vec<_> = tags.collect();
         tags.sort_unstable();
         assert_eq!(tags, expected, "{filter}");

@@ -1,4 +1,4 @@
-//! All methods on recorded calls, and on octets that are none.
+//! Tests of all methods, with recorded calls and with arbitrary bytes.
 
 mod later;
 mod queries;

@@ -1,4 +1,4 @@
-//! Prepared queries on the agent RPC: the recorded calls, rights, and doubted nodes.
+//! Tests of prepared queries over the agent RPC: recorded calls, permissions and unreachable nodes.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(super) fn value(octets: &[u8]) -> Value {
     wire::json::read(&mut Reader::new(octets)).unwrap()
 }
 
-/// Replaces an id by another one.
+/// Replaces every occurrence of one ID with another.
 fn with_id(octets: &[u8], old: &str, new: &str) -> Vec<u8> {
     let mut octets = octets.to_vec();
     while let Some(at) = octets.windows(36).position(|it| it == old.as_bytes()) {
@@ -40,7 +40,8 @@ fn with_id(octets: &[u8], old: &str, new: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn calls_are_answered_as_recorded() {
-    // Agents send an empty map for no further addresses, and get it; the test client left them out.
+    // Agents send an empty map for no tagged addresses and get it back; the test client omitted the
+    // field.
     let counts = |key: &str, item: &Tree| {
         !(key.ends_with("Index") || key == "TaggedAddresses" && item.is_nothing())
     };
@@ -50,7 +51,7 @@ async fn calls_are_answered_as_recorded() {
         let (mut fixture, mut ids) = (Fixture::new().await, <(String, String)>::default());
         for recorded in recorded(file) {
             let (request, response) = (value(&recorded.request), value(&recorded.response));
-            // Each creation begins a recording of its own, on another catalog.
+            // Each create starts a separate recording, made on a different catalog.
             if request["Op"] == "create" {
                 fixture = Fixture::new().await;
             }
@@ -61,7 +62,7 @@ async fn calls_are_answered_as_recorded() {
                 entry["Checks"] = row["Checks"].clone();
                 call(&fixture, "Catalog.Register", entry).await.unwrap();
             }
-            // The recording of the agent lacks the call that deletes this query.
+            // The agent's recording is missing the call that deletes this query.
             if recorded.sequence == 204 {
                 let delete = json!({"Op": "delete", "Query": {"ID": ids.1}});
                 call(&fixture, "PreparedQuery.Apply", delete).await.unwrap();
@@ -89,7 +90,8 @@ async fn calls_are_answered_as_recorded() {
     assert_eq!(compared, 21);
 }
 
-/// Takes a token for a list of rights such as `query:read`, each on all names but the empty one.
+/// Treats a token as a list of permissions such as `query:read`, each valid for every name except
+/// the empty one.
 #[derive(Debug)]
 struct Listed(String);
 

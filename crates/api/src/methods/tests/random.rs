@@ -1,4 +1,4 @@
-//! Octets that are no requests.
+//! Tests with random and corrupted request bytes.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use crate::methods::METHODS;
 use crate::methods::fixture::{Fixture, recorded};
 
-/// Recordings whose requests are damaged.
+/// The recordings whose requests are corrupted.
 const FILES: [&str; 5] = [
     "agent_catalog.json",
     "agent_health.json",
@@ -15,7 +15,7 @@ const FILES: [&str; 5] = [
     "agent_txn.json",
 ];
 
-/// Calls with a paused clock, so that a read that waits is over at once.
+/// Calls a method with a paused clock, so that a blocking query returns immediately.
 fn call(method: &str, body: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -1,4 +1,4 @@
-//! What was recorded is read and written again without a change of an octet.
+//! Checks that recorded messages decode and re-encode to the same bytes.
 
 use herald_base::msgpack::Reader;
 
@@ -10,7 +10,7 @@ use crate::wire::{
     NodesReply, RegisterRequest, ServiceNodesReply, ServiceRequest, ServicesReply, StateRequest,
 };
 
-/// Reads a value as a record and writes it again.
+/// Decodes a value as a record and encodes it again.
 fn again<'a, T: Decode<'a> + Encode>(octets: &'a [u8]) -> Vec<u8> {
     let mut reader = Reader::new(octets);
     let record = T::read(&mut reader).unwrap_or_else(|error| panic!("{error}: {octets:02x?}"));
@@ -18,8 +18,7 @@ fn again<'a, T: Decode<'a> + Encode>(octets: &'a [u8]) -> Vec<u8> {
     written(&record)
 }
 
-/// The request of a call, read and written again; `None` for methods whose requests have no fields
-/// that anybody reads.
+/// Round-trips the request of a call. Returns `None` for methods whose request fields are unused.
 fn request(call: &Recorded) -> Option<Vec<u8>> {
     let octets = &call.request;
     Some(match call.method.as_str() {
@@ -42,7 +41,7 @@ fn request(call: &Recorded) -> Option<Vec<u8>> {
     })
 }
 
-/// The result of a call, read and written again; `None` for methods whose results are values alone.
+/// Round-trips the response of a call. Returns `None` for methods that return a plain value.
 fn result(call: &Recorded) -> Option<Vec<u8>> {
     let octets = &call.response;
     Some(match call.method.as_str() {
@@ -82,7 +81,7 @@ fn requests_of_agents_keep_every_octet() {
         let Some(written) = request(&call) else {
             continue;
         };
-        // Go writes the maps of users in no order.
+        // Go writes user-supplied maps in random order.
         assert_eq!(
             Tree::of(&written),
             Tree::of(&call.request),

@@ -1,5 +1,4 @@
-//! The calls of a test client on an empty catalog, in the order in which it made them, answered as
-//! recorded.
+//! Replays a test client's recorded calls in order on an empty catalog, and compares the responses.
 
 use herald_rpc::Fault;
 
@@ -7,15 +6,15 @@ use super::tree::Tree;
 use crate::methods::fixture::{Fixture, Recorded, read, recorded};
 use crate::wire::QueryMeta;
 
-/// Errors of which only the beginning is the same: the rest is in the words of a parser.
+/// Errors that are compared by prefix only, because the rest is specific to the parser.
 const OWN_WORDS: [&str; 3] = [
     "codec.decoder: ",
     "Failed to create boolean expression evaluator: ",
     "Bad node ID: ",
 ];
 
-/// What an answer says, without what differs from one server to another: indexes, and the nodes and
-/// services that the recorded server had besides.
+/// Strips what differs between servers from a response: indexes, and the recorded server's other
+/// nodes and services.
 fn shown(octets: &[u8]) -> Tree {
     let is_foreign = |item: &Tree| {
         let node = item
@@ -25,14 +24,15 @@ fn shown(octets: &[u8]) -> Tree {
     };
     Tree::of(octets).without(&|key, item| {
         let index = matches!(key, "CreateIndex" | "ModifyIndex" | "Index");
-        // Agents send an empty map for no further addresses, and get it; this client leaves them out.
+        // Agents send an empty map for no tagged addresses and get it back; this client omits the
+        // field.
         let no_addresses = key == "TaggedAddresses" && item.is_nothing();
         !index && !no_addresses && !matches!(key, "web" | "consul") && !is_foreign(item)
     })
 }
 
-/// The place of the write that made the index of a recorded answer of `Health`, while others waited
-/// for it on connections of their own; 0 for another answer.
+/// Returns the position of the write that produced the index of a recorded `Health` response, which
+/// was blocking on a separate connection. Returns 0 for any other response.
 fn made(call: &Recorded) -> u64 {
     if !call.method.starts_with("Health.") || !call.error.is_empty() {
         return 0;
@@ -57,8 +57,8 @@ async fn a_client_is_answered_as_recorded() {
     for file in ["check_catalog.json", "check_health.json"] {
         let mut place = 0;
         for call in recorded(file) {
-            // Calls on connections of their own count anew: they follow the one before, or the one
-            // that made their index.
+            // Sequence numbers restart on each connection. Such a call follows the previous one, or
+            // the write that produced its index.
             let own = place.max(call.sequence);
             place = if call.sequence < place {
                 own.max(made(&call))

@@ -1,4 +1,4 @@
-//! Every method of the list asks the authorizer, and shows or changes only what it allows.
+//! Checks that every method consults the authorizer, and returns or changes only what it allows.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::methods::METHODS;
 use crate::methods::fixture::Fixture;
 use crate::{Authorizer, Grants, Right, wire};
 
-/// Takes a token for a name, and allows it everything but that name. Knows no anonymous caller.
+/// Treats a token as a name, and allows everything except that name. Rejects anonymous callers.
 #[derive(Debug)]
 struct AllBut(String);
 
@@ -30,7 +30,8 @@ impl Grants for AllBut {
     }
 }
 
-/// Calls with a request that is valid for every method, about the service `vault` on the node `safe`.
+/// Calls `method` with a request that is valid for every method, about the service `vault` on the
+/// node `safe`.
 async fn call(fixture: &Fixture, method: &str, token: &str, more: Value) -> CallResult {
     let mut request = json!({
         "Datacenter": "dc1", "Token": token, "Node": "safe", "Address": "10.0.0.1", "State": "any",

@@ -1,4 +1,5 @@
-//! Values whose maps have no order: Go writes those of users in none.
+//! A msgpack value tree that ignores map order, because Go writes user-supplied maps in random
+//! order.
 
 use std::collections::BTreeMap;
 
@@ -37,9 +38,9 @@ impl Tree {
         }
     }
 
-    /// The same without the fields that `is_wanted` does not want, by their names and values. A list
-    /// of which nothing is left is nil, as one without rows; other empty ones stay as they are, since
-    /// agents tell them from nil.
+    /// Removes the fields for which `is_wanted` returns false. A list that becomes empty turns into
+    /// nil, like a result without rows. Lists that were already empty stay, because agents
+    /// distinguish them from nil.
     pub(super) fn without(self, is_wanted: &impl Fn(&str, &Self) -> bool) -> Self {
         match self {
             Self::List(items) if !items.is_empty() => {
@@ -60,7 +61,7 @@ impl Tree {
         }
     }
 
-    /// The same with all lists in one order.
+    /// Sorts all lists.
     pub(super) fn sorted(self) -> Self {
         match self {
             Self::List(items) => {
@@ -76,7 +77,7 @@ impl Tree {
         }
     }
 
-    /// A field of a map.
+    /// Returns a field of a map.
     pub(super) fn get(&self, key: &str) -> Option<&Self> {
         match self {
             Self::Map(pairs) => pairs.get(key),
@@ -84,7 +85,7 @@ impl Tree {
         }
     }
 
-    /// Text.
+    /// Returns the value as a string.
     pub(super) fn text(&self) -> Option<&str> {
         match self {
             Self::Other(octets) => Reader::new(octets)
@@ -96,7 +97,7 @@ impl Tree {
         }
     }
 
-    /// Whether it is nil or an empty map.
+    /// Returns whether the value is nil or an empty map.
     pub(super) fn is_nothing(&self) -> bool {
         *self == Self::nil() || *self == Self::Map(BTreeMap::new())
     }

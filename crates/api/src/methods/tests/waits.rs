@@ -1,4 +1,4 @@
-//! Reads that wait for a change.
+//! Tests of blocking queries over the agent RPC.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn request(service: &str, index: u64) -> ServiceRequest<'_> {
     }
 }
 
-/// Index of an answer.
+/// Returns the index of the response to `request`.
 async fn index(fixture: &Fixture, request: &[u8]) -> u64 {
     let answer = fixture.call("Health.ServiceNodes", request).await.unwrap();
     read::<CheckServiceNodesReply<'_>>(&answer).meta.index
@@ -55,7 +55,7 @@ async fn a_read_wakes_for_its_service_alone() {
     let still = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
     assert!(still.await.is_err());
     fixture.ask("Catalog.Register", &register("db", 1)).await;
-    // The same again changes nothing.
+    // An identical registration changes nothing.
     fixture.ask("Catalog.Register", &register("web", 1)).await;
     let still = tokio::time::timeout(Duration::from_millis(5), &mut waiting);
     assert!(still.await.is_err());
@@ -76,7 +76,8 @@ async fn a_service_that_cannot_exist_waits_for_others_and_has_no_rows() {
 async fn a_wait_that_passes_answers_the_same_index() {
     let fixture = Fixture::new().await;
     let mut request = request("nothing", 1);
-    // Nobody on another thread is waited for, during which the clock of the test would run ahead.
+    // A stale read does not wait for another thread, during which the paused clock would jump
+    // ahead.
     request.options.allow_stale = true;
     let begin = herald_base::clock::now();
     assert_eq!(index(&fixture, &written(&request)).await, 1);

@@ -1,4 +1,4 @@
-//! The recorded calls of other datacenters.
+//! Tests against recorded calls from other datacenters.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::queries::{call, value};
 use super::tree::Tree;
 use crate::methods::fixture::{Fixture, recorded};
 
-/// Registers the instances of a recorded answer.
+/// Registers the instances of a recorded response.
 async fn register_rows(fixture: &Fixture, answer: &Value) {
     for row in answer["Nodes"]
         .as_array()
@@ -43,12 +43,12 @@ async fn another_datacenter_is_answered_as_recorded() {
     fixture
         .write(Operation::Coordinate(vec![Location { node, coordinate }]))
         .await;
-    // The recorded server had itself as a service besides, and other indexes.
+    // The recorded server also had the `consul` service, and different indexes.
     let counts = |key: &str, _: &Tree| !key.ends_with("Index") && key != "consul";
     let mut alike = 0;
     for recorded in &calls {
         let about = format!("{} {}", recorded.sequence, recorded.method);
-        // The catalog follows what agents of the recorded datacenter did meanwhile.
+        // Mirror what the recorded datacenter's agents did in the meantime.
         register_rows(&fixture, &value(&recorded.response)).await;
         let answer = fixture
             .call_as(false, &recorded.method, &recorded.request)

@@ -1,7 +1,7 @@
-//! `Txn`: transactions over keys and the catalog. `record` has their form on the wire.
+//! `Txn.*` methods: transactions over keys and the catalog. `record` has their wire form.
 //!
-//! The leader answers a transaction that writes, since results do not travel with the outcomes of the
-//! log. One that only reads needs no entry in the log.
+//! A transaction that writes is executed by the leader, because results are not forwarded with Raft
+//! outcomes. A read-only transaction needs no log entry.
 
 mod record;
 
@@ -19,22 +19,23 @@ use herald_store::txn::{Found, Refusal, Results, Step};
 use herald_store::{self as store, Operation, Reply, State};
 use herald_types::{Consistency, Datacenter, RequestContext};
 
-/// Most operations of one transaction.
+/// Maximum number of operations in one transaction.
 const OPERATIONS_MAX: usize = 128;
-/// Most octets of the keys and values in a transaction's results, as [`octets_of`] counts them.
+/// Maximum size of a transaction's results in bytes, as estimated by [`octets_of`].
 const RESULTS_OCTETS_MAX: usize = 48 << 20;
-/// Octets of a result besides its key and value.
+/// Estimated size of a result, excluding its key and value.
 const RESULT_OCTETS: usize = 160;
 
-/// A transaction that may write; the reply is a [`TxnReply`].
+/// A transaction that may write. The reply is a [`TxnReply`].
 pub type Apply = Transaction<true>;
-/// A transaction that only reads, as fresh as its context demands.
+/// A read-only transaction, with the consistency that its context requests.
 pub type ReadOnly = Transaction<false>;
 
 /// A validated transaction.
 #[derive(Debug)]
 pub struct Transaction<const WRITES: bool> {
-    /// The steps, or the operations that are wrong. Those are a reply, and no error of the call.
+    /// The steps, or the invalid operations. Those are reported in the reply rather than as a call
+    /// error.
     steps: Result<Vec<Step>, Refusal>,
     request: Vec<u8>,
 }
@@ -97,7 +98,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
                     .ask_leader(context, Self::METHOD, || self.request)
                     .await?
                 {
-                    // As after any write, this server's DNS and stale reads are to show it.
+                    // As after any write, this server's DNS and stale reads should reflect it.
                     drop(
                         tokio::time::timeout(APPLIED_HERE, server.refresh(Consistency::Default))
                             .await,
@@ -153,7 +154,7 @@ async fn commit(
     }
 }
 
-/// Reports a transaction that has succeeded, but whose results cannot be given.
+/// Returns the error for a transaction that succeeded, but whose results cannot be returned.
 pub fn without_results(writes: bool, reason: &str) -> MethodError {
     let done = if writes {
         "was applied"
@@ -164,7 +165,7 @@ pub fn without_results(writes: bool, reason: &str) -> MethodError {
     RemoteError::Failed(text).into()
 }
 
-/// Estimates the size of results, and stops counting beyond [`RESULTS_OCTETS_MAX`].
+/// Estimates the size of `results`, and stops counting beyond [`RESULTS_OCTETS_MAX`].
 fn octets_of(results: &[Found]) -> usize {
     let mut octets = 0;
     let mut count = |more: usize| {

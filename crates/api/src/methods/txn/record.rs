@@ -1,4 +1,5 @@
-//! Transactions on the wire: their operations from JSON or msgpack as steps, and their results as rows.
+//! The wire form of transactions: converts JSON or msgpack operations to steps, and results to
+//! rows.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ record! {
 }
 
 record! {
-    /// One operation, which has one of these fields.
+    /// One operation. Exactly one field is set.
     TxnOperation<'a> {
         "KV" key: Option<KeyOperation<'a>>,
         "Node" node: Option<Box<NodeOperation<'a>>>,
@@ -75,7 +76,7 @@ record! {
 }
 
 record! {
-    /// One result, which has one of these fields.
+    /// One result. Exactly one field is set.
     TxnResult<'a> {
         "KV" key: Option<KeyRecord<'a>> => omit_zero,
         "Node" node: Option<Box<Node<'a>>> => omit_zero,
@@ -85,7 +86,7 @@ record! {
 }
 
 record! {
-    /// An operation that failed, by its place from 0.
+    /// A failed operation, identified by its zero-based position.
     TxnError {
         "OpIndex" place: u64,
         "What" reason: String,
@@ -94,7 +95,7 @@ record! {
 
 from_field! {
     TxnOperation<'_> => |field| match field.node.value {
-        // Skipping it would shift the places in errors.
+        // Skipping it would shift the operation indexes in errors.
         Value::Null => field.refuse("expected an object, got null"),
         _ => field.object(operation),
     },
@@ -135,7 +136,7 @@ fn operation(fields: &mut Fields<'_>) -> TxnOperation<'static> {
 }
 
 impl TxnOperation<'_> {
-    /// Whether it may change the state.
+    /// Returns whether the operation may change state.
     pub fn writes(&self) -> bool {
         let verbs = [
             self.key.as_ref().map(|it| &it.verb),
@@ -147,8 +148,10 @@ impl TxnOperation<'_> {
         verbs.any(|verb| verb.parse().is_ok_and(Verb::writes))
     }
 
-    /// Gives the step, or the reason why this is none.
+    /// Converts the operation to a step, or returns why it is invalid.
     pub(super) fn validate(self) -> Result<Step, String> {
+        // Reuse the catalog's validation: one request carries the entry to write, the other
+        // identifies it.
         let (mut put, mut name) = (RegisterRequest::default(), DeregisterRequest::default());
         let (kind, verb, index) = match (self.key, self.node, self.service, self.check) {
             (Some(KeyOperation { verb, entry }), None, None, None) => {
@@ -202,7 +205,8 @@ impl TxnOperation<'_> {
     }
 }
 
-/// Gives the id of a service or check. Without any, the operation would name the node.
+/// Returns the ID of a service or check, defaulting to its name. Without either, the operation
+/// would target the node.
 fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>, String> {
     let text = [id, name].into_iter().find(|text| !text.is_empty());
     text.cloned()
@@ -210,7 +214,7 @@ fn id_or_name<'a>(id: &Text<'a>, name: &Text<'a>, kind: &str) -> Result<Text<'a>
 }
 
 impl<'a> TxnResult<'a> {
-    /// Lists the rows of one step's result.
+    /// Returns the rows of one step's result.
     pub(super) fn all_of(found: &'a Found, datacenter: &'a Datacenter) -> Vec<Self> {
         let key = |row| Self {
             key: Some(KeyRecord::new(row)),

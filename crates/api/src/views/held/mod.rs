@@ -1,16 +1,16 @@
-//! The catalog of a client agent, assembled from pictures of single services and nodes.
+//! A client agent's partial catalog, assembled from updates about single services and nodes.
 //!
-//! A picture is a server's answer about one name.
-//! Owns what a new picture means for what is held. One command applies each picture, so that no reader
-//! sees a part of it.
+//! An update is a server's response about one name. Each is applied as one command, so that no
+//! reader sees half of it.
 //!
-//! Views that meet on one node may be of different age. What both see (the node, its checks, an
-//! instance or check that went from one service to another) is as the picture with the greater index
-//! has it: a picture is as new as its index, and no change of what is in it is newer than that.
+//! Views that share a node may differ in age. For data that both cover (the node, its checks, an
+//! instance or check that moved between services), the update with the higher index wins: an update
+//! is as new as its index, and nothing in it changed later than that.
 //!
-//! **Invariant**: a service is held whole or not at all, and a node only while a view needs it.
-//! **Invariant**: nodes are held without their ids: DNS needs none, and two views in which a node
-//! has changed its name meanwhile must not exclude each other.
+//! **Invariant**: a service is cached whole or not at all, and a node only while a view needs it.
+//!
+//! **Invariant**: nodes are stored without their IDs. DNS does not need them, and two views that
+//! see a renamed node under different names must not conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use herald_store::catalog::{
 use herald_store::{Command, Corrupt, Outcome, Refusal, Writer};
 use herald_types::{Check, CheckId, Index, Node, NodeName, ServiceId, ServiceName};
 
-/// Failure to apply a picture. Nothing changed.
+/// Failure to apply an update. No state changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HoldError {
-    /// The catalog refuses a part of it.
+    /// The catalog rejected part of the update.
     #[error(transparent)]
     Refused(#[from] Refusal),
     /// An invariant of the catalog is broken.
@@ -32,25 +32,25 @@ pub(super) enum HoldError {
     Corrupt(#[from] Corrupt),
 }
 
-/// The catalog, with what is known of where its parts came from.
+/// The partial catalog, with the index at which each part of it was fetched.
 #[derive(Debug)]
 pub(super) struct ViewCatalog {
     pub(super) writer: Writer,
-    /// Services that are held, with the index of the picture.
+    /// The cached services, each with the index of its latest update.
     services: BTreeMap<ServiceName, Index>,
     nodes: BTreeMap<NodeName, NodeIndexes>,
 }
 
-/// How new what is held of a node is.
+/// The indexes at which a node and its checks were last updated.
 #[derive(Clone, Copy, Debug, Default)]
 struct NodeIndexes {
     node: Index,
     checks: Index,
-    /// Whether the node itself is wanted, besides what runs on it.
+    /// Whether the node has its own view, in addition to the services on it.
     wanted: bool,
 }
 
-/// A new picture of a service on the way into the catalog.
+/// Computes the operations that apply one service update.
 struct Change<'a> {
     held: &'a ViewCatalog,
     before: &'a Catalog,
@@ -61,7 +61,7 @@ struct Change<'a> {
 }
 
 impl ViewCatalog {
-    /// Nothing yet.
+    /// Creates an empty catalog.
     pub(super) fn new(writer: Writer) -> Self {
         Self {
             writer,
@@ -70,7 +70,7 @@ impl ViewCatalog {
         }
     }
 
-    /// Takes in a service as a server has it; instead of what was held of it, if anything was.
+    /// Stores a service as a server reported it, replacing any cached version.
     ///
     /// # Errors
     /// [`HoldError`].
@@ -98,7 +98,7 @@ impl ViewCatalog {
         Ok(())
     }
 
-    /// Lets go of a service.
+    /// Removes a service.
     ///
     /// # Errors
     /// [`HoldError`].
@@ -108,7 +108,7 @@ impl ViewCatalog {
         Ok(())
     }
 
-    /// Takes in a node as a server has it.
+    /// Stores a node as a server reported it.
     ///
     /// # Errors
     /// [`HoldError`].
@@ -124,7 +124,7 @@ impl ViewCatalog {
         Ok(())
     }
 
-    /// Lets go of a node, unless a service needs it.
+    /// Removes a node, unless a cached service needs it.
     ///
     /// # Errors
     /// [`HoldError`].
@@ -145,7 +145,8 @@ impl ViewCatalog {
         Ok(())
     }
 
-    /// Believes whatever comes next, however small its index: servers have begun to count anew.
+    /// Forgets all indexes, so that the next updates are accepted however old they look. Used after
+    /// the servers' indexes were reset.
     pub(super) fn begin_anew(&mut self) {
         self.services
             .values_mut()
@@ -168,7 +169,7 @@ impl ViewCatalog {
         }
     }
 
-    /// Forgets the nodes of a service that are not in the catalog any more.
+    /// Forgets the indexes of a service's former nodes that are no longer in the catalog.
     fn forget_nodes(&mut self, before: &Catalog, name: &ServiceName) {
         let state = self.writer.catalog();
         for instance in instances_of(before, name) {
@@ -182,14 +183,14 @@ impl ViewCatalog {
         self.nodes.get(node).copied().unwrap_or_default()
     }
 
-    /// The index of the picture that an instance or check of this service is from.
+    /// Returns the index of the update that this service's instances and checks came from.
     fn index_of(&self, name: &ServiceName) -> Index {
         self.services.get(name).copied().unwrap_or_default()
     }
 }
 
 impl Change<'_> {
-    /// What turns what is held of the service into `picture`.
+    /// Adds the operations that turn the cached service into the updated one.
     fn replace(&mut self, picture: &Catalog) {
         let mut rows: BTreeMap<&NodeName, Vec<&Instance>> = BTreeMap::new();
         for instance in instances_of(picture, self.name) {
@@ -208,7 +209,7 @@ impl Change<'_> {
         self.remove_gone(picture, &rows);
     }
 
-    /// The node and its own checks, as far as nothing newer is known of them.
+    /// Updates the node and its own checks, unless newer versions are cached.
     fn put_node(&mut self, entry: &NodeEntry) {
         let name = &entry.node.name;
         let current = self.before.node(name);
@@ -243,6 +244,7 @@ impl Change<'_> {
         let known = current.and_then(|it| it.instance(&instance.service.id));
         if let Some(known) = known {
             let other = &known.service.name;
+            // A newer update has already assigned this instance ID to another service.
             if other != self.name && self.held.index_of(other) > self.index {
                 return;
             }
@@ -267,7 +269,7 @@ impl Change<'_> {
         });
     }
 
-    /// Whether a check of the node is known to belong to another than `owner` from a newer picture.
+    /// Returns whether a newer update has assigned this check to something other than `owner`.
     fn is_newer(
         &self,
         current: Option<&Arc<NodeEntry>>,
@@ -288,7 +290,7 @@ impl Change<'_> {
         holder > self.index
     }
 
-    /// Removes the instances that are not in `picture`, and the nodes that no view needs then.
+    /// Removes the instances missing from the update, and the nodes that no view needs afterwards.
     fn remove_gone(&mut self, picture: &Catalog, rows: &BTreeMap<&NodeName, Vec<&Instance>>) {
         let mut left: BTreeMap<&NodeName, BTreeSet<&ServiceId>> = BTreeMap::new();
         for instance in instances_of(self.before, self.name) {
@@ -330,7 +332,7 @@ fn instances_of<'a>(
     service.flat_map(|it| it.instances())
 }
 
-/// A node without its id, with checks of its own.
+/// Builds a registration of a node without its ID, with the given checks.
 fn register_node(node: &Node, checks: Vec<Check>) -> Registration {
     Registration {
         node: Node {

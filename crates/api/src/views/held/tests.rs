@@ -1,4 +1,4 @@
-//! Views of single services, put together, against a catalog that has everything.
+//! Checks the merged views of single services against a complete catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,21 +16,21 @@ const NODES: u8 = 3;
 const SERVICES: u8 = 3;
 const IDS: u8 = 2;
 
-/// Something that happens at the servers, or to a view.
+/// An event on the servers or in a view.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     /// A node gets another address.
     Move(u8, u8),
-    /// An instance with this id is one of this service, at this port.
+    /// Registers an instance: node, instance ID, service and port.
     Instance(u8, u8, u8, u16),
-    /// A check of the node or of an instance turns.
+    /// Sets the status of a node or instance check.
     Check(u8, u8, Option<u8>, Status),
     LeaveInstance(u8, u8),
     LeaveCheck(u8, u8),
     LeaveNode(u8),
-    /// A server is asked for a service; the answer is on its way.
+    /// Reads a service from a server; the response is then in flight.
     Look(u8),
-    /// The answer comes.
+    /// Delivers the response.
     Take(u8),
     Drop(u8),
     WantNode(u8),
@@ -116,7 +116,7 @@ fn check(of: u8, owner: Option<u8>, status: Status) -> Check {
     }
 }
 
-/// What a server would answer about a service.
+/// Returns what a server would respond for a service.
 fn picture(state: &Catalog, name: &ServiceName) -> Catalog {
     let mut fragment = Fragment::default();
     let entry = state.service(name).into_iter();
@@ -171,7 +171,7 @@ impl World {
     fn order(&mut self, operation: Operation) {
         let index = Index(self.servers.applied().0 + 1);
         let command = Command::new(0, vec![operation]);
-        // A check of an instance that is not there is refused.
+        // A check of a missing instance is rejected, which is fine here.
         drop(self.servers.apply(vec![(index, command)]).unwrap());
     }
 
@@ -263,7 +263,7 @@ impl World {
         self.assert_bounded();
     }
 
-    /// Only what views need is held.
+    /// Asserts that only what the views need is cached.
     fn assert_bounded(&self) {
         let state = self.reader.catalog();
         for entry in state.services() {
@@ -280,7 +280,7 @@ impl World {
         assert!(self.held.services.keys().eq(&self.views));
     }
 
-    /// Everything that views hold is what DNS of the servers answers from.
+    /// Refreshes all views and asserts that DNS sees the same as on the servers.
     fn assert_equal(&mut self) {
         for name in self.views.clone() {
             self.look(&name);
@@ -304,7 +304,7 @@ impl World {
     }
 }
 
-/// What DNS sees of a service.
+/// Returns what DNS sees of a service.
 fn seen(reader: &Reader, name: &ServiceName) -> Option<Vec<String>> {
     let slot = reader.dns().service(&name.folded())?;
     let view = slot.load();

@@ -1,4 +1,4 @@
-//! What the views of another datacenter add: watched names, and a bound on memory.
+//! Tests of what remote datacenter views add: watched names and a memory limit.
 
 use super::*;
 

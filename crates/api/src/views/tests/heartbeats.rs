@@ -1,8 +1,8 @@
-//! Heartbeats, and the long polls that go with them.
+//! Tests of heartbeats and the blocking queries that accompany them.
 
 use super::*;
 
-/// Counts heartbeats, full reads and reports of contact in the next minute.
+/// Counts heartbeats, full reads and contact reports during the next minute.
 async fn count_a_minute(world: &World) -> [usize; 3] {
     let servers = &world.servers;
     let take = || {

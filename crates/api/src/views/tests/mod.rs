@@ -1,4 +1,4 @@
-//! Views over servers that are made up, in time that stands still.
+//! Tests of views with fake servers and a paused clock.
 
 mod foreign;
 mod heartbeats;
@@ -18,19 +18,19 @@ use herald_types::{Address, Index, Meta, Node, Service, Weights};
 
 use super::*;
 
-/// Servers that have services with one instance each.
+/// Fake servers whose services each have one instance.
 #[derive(Debug, Default)]
 struct Servers {
     ports: Mutex<BTreeMap<ServiceName, (u16, Index)>>,
     index: Mutex<u64>,
     changed: Notify,
     down: AtomicBool,
-    /// Whether they follow nobody: what they say may be old.
+    /// Whether they have no leader, so that their data may be old.
     cut_off: AtomicBool,
     reads: AtomicUsize,
     follows: AtomicUsize,
     heartbeats: AtomicUsize,
-    /// Whether they take no heartbeats, as those of Consul.
+    /// Whether they do not support heartbeats, like Consul's.
     foreign: AtomicBool,
     moved: AtomicBool,
 }
@@ -80,7 +80,7 @@ impl Servers {
         };
         count.fetch_add(1, Ordering::Relaxed);
         let until = clock::now() + how.wait;
-        // As long as a call takes.
+        // Simulate the latency of a call.
         tokio::time::sleep(Duration::from_millis(1)).await;
         loop {
             if self.down.load(Ordering::Relaxed) {
@@ -247,7 +247,7 @@ async fn the_first_who_ask_share_one_read_and_the_next_need_none() {
 
 type Boxed<'a> = std::pin::Pin<Box<dyn Future<Output = Result<Presence, WantError>> + Send + 'a>>;
 
-/// All at the same time.
+/// Polls all requests concurrently.
 async fn all(mut asking: Vec<Boxed<'_>>) -> Vec<Result<Presence, WantError>> {
     let mut answers = Vec::new();
     std::future::poll_fn(|context| {
@@ -352,7 +352,7 @@ async fn while_no_server_answers_views_stay_and_new_names_are_not_known() {
     assert_eq!(world.port("web"), Some(80));
     let error = world.want("other").await.unwrap_err();
     assert_eq!(error, WantError::Read(MethodError::NoServers));
-    // Back again: heard of within seconds, and changes are seen soon of what is still in use.
+    // Once the servers are back, contact resumes within seconds and views in use are updated.
     world.reader.dns().service(b"web").unwrap().mark_used();
     world.servers.down.store(false, Ordering::Relaxed);
     world.servers.set("web", Some(81));
@@ -414,7 +414,7 @@ async fn a_fresh_read_begins_after_it_was_asked_for() {
     world.servers.set("web", Some(80));
     let early = world.views.want_fresh(service("web"));
     let late = async {
-        // The first read is under way.
+        // The first read is in flight.
         pass(SECOND / 2_000).await;
         world.servers.set("web", Some(81));
         world.views.want_fresh(service("web")).await
@@ -464,12 +464,12 @@ async fn servers_that_follow_nobody_are_never_believed_what_is_older() {
     }
     let asked = world.servers.follows.load(Ordering::Relaxed);
     assert!(asked > 100, "it goes on asking: {asked}");
-    // Nor that it is gone, of which they may not have heard.
+    // Nor is their claim accepted that the service is gone; they may never have heard of it.
     world.servers.set("web", None);
     *world.servers.index.lock().unwrap() = 3;
     pass(SECOND * 60).await;
     assert_eq!(world.port("web"), Some(99));
-    // They follow somebody again, who counts anew.
+    // They have a leader again, whose indexes were reset.
     world.servers.cut_off.store(false, Ordering::Relaxed);
     world.servers.set("web", Some(8));
     pass(SECOND * 130).await;

@@ -1,4 +1,4 @@
-//! Validates registrations and removals, from HTTP and from agents alike.
+//! Validates registrations and deregistrations, from both HTTP and the agent RPC.
 
 use herald_store::catalog::{Deregistration, Registration};
 use herald_types::{
@@ -10,7 +10,7 @@ use super::record::is_zero;
 use super::{DeregisterRequest, HealthCheck, Node, NodeService, RegisterRequest};
 
 impl RegisterRequest<'_> {
-    /// Gives the registration, and the datacenter if one is named.
+    /// Validates the request. Returns the datacenter, if one is named, and the registration.
     pub fn validate(self) -> Result<(Option<Datacenter>, Registration), RegisterError> {
         if self.node.is_empty() {
             return Err(RegisterError::NoNode);
@@ -18,6 +18,7 @@ impl RegisterRequest<'_> {
         if self.address.is_empty() && !self.skip_node_update {
             return Err(RegisterError::NoAddress);
         }
+        // Check the ID here, because `into_model` silently drops an invalid one.
         parse_filled::<NodeId>(&self.id)?;
         let node = Node {
             id: self.id,
@@ -41,7 +42,8 @@ impl RegisterRequest<'_> {
 }
 
 impl DeregisterRequest<'_> {
-    /// Gives the removal, and the datacenter if one is named. A service id goes before a check id.
+    /// Validates the request. Returns the datacenter, if one is named, and the deregistration. A
+    /// service ID takes precedence over a check ID.
     pub fn validate(self) -> Result<(Option<Datacenter>, Deregistration), RegisterError> {
         let node = parse_filled(&self.node)?.ok_or(RegisterError::NoNode)?;
         let deregistration = match (&*self.service_id, &*self.check_id) {
@@ -83,6 +85,7 @@ fn check(mut row: HealthCheck<'_>, node: &NodeName) -> Result<Check, RegisterErr
         row.status = Status::Critical.as_str().into();
     }
     let mut check = row.into_model()?;
+    // If no type was given, infer it from the definition.
     check.check_type = match (check.check_type, &check.definition) {
         (CheckType::Unknown, Some(it)) if !it.http.is_empty() => CheckType::Http,
         (CheckType::Unknown, Some(it)) if !it.tcp.is_empty() => CheckType::Tcp,

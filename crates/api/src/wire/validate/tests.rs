@@ -1,4 +1,4 @@
-//! Validation of registrations: defaults, types of checks, and what is wrong with them.
+//! Tests of registration validation: defaults, check types and errors.
 
 use super::*;
 use crate::wire::{self, HealthCheckDefinition};

@@ -1,9 +1,9 @@
-//! TLS on 8300, as server and as client: an agent's certificate, and the peers that it trusts.
+//! TLS on port 8300, as server and client: the agent's certificate and the peers it trusts.
 //!
-//! **Invariant**: a peer's certificate is checked against the configured authorities
-//! only, never against those of the system.
+//! **Invariant**: a peer's certificate is verified only against the configured CAs, never against
+//! the system's.
 //!
-//! Source: the reference's documentation of these settings.
+//! Source: Consul's documentation of these settings.
 
 use std::io;
 use std::path::PathBuf;
@@ -29,39 +29,39 @@ keys! {
     /// The TLS settings of port 8300.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct TlsConfig {
-        /// PEM file of the agent's certificate and its chain. A server without one takes no TLS
+        /// PEM file of the agent's certificate and its chain. A server without one accepts no TLS
         /// connections.
         cert_file: Option<PathBuf> => setting("cert_file").shown_as("CertFile", path),
         /// PEM file of the private key for `cert_file`.
         key_file: Option<PathBuf> => setting("key_file").shown_as("KeyFile", |_| "hidden".into()),
-        /// PEM file of the authorities that peers' certificates must come from.
+        /// PEM file of the CAs that peer certificates are verified against.
         ca_file: Option<PathBuf> => setting("ca_file").shown_as("CAFile", path),
-        /// Directory of PEM files of authorities. `ca_file` wins over it.
+        /// Directory of PEM files of CAs. `ca_file` takes precedence.
         ca_path: Option<PathBuf> => setting("ca_path").shown_as("CAPath", path),
-        /// Makes a server demand TLS and a certificate on the server port.
+        /// Makes a server require TLS and a client certificate on the server port.
         verify_incoming: bool => verify_incoming().shown("VerifyIncoming"),
         /// Uses TLS for connections to servers, and verifies their certificates.
         verify_outgoing: bool => setting("verify_outgoing"),
-        /// Demands that the certificate of a server names `server.<datacenter>.<domain>`. It
-        /// implies `verify_outgoing`.
+        /// Requires a server's certificate to be valid for `server.<datacenter>.<domain>`. Implies
+        /// `verify_outgoing`.
         verify_server_hostname: bool
             => setting("verify_server_hostname").shown("VerifyServerHostname"),
     }
 }
 
 impl TlsConfig {
-    /// Whether a server with it takes TLS in.
+    /// Returns whether a server with these settings accepts TLS connections.
     pub fn serves(&self) -> bool {
         self.cert_file.is_some()
     }
 
-    /// Whether gossip tells that it does (`use_tls`), so that agents with authorities of their own use
-    /// TLS without being told. As in the reference, a server without authorities does not tell.
+    /// Returns whether the server advertises TLS in gossip (`use_tls`), so that agents with a CA
+    /// use it automatically. As in Consul, a server without a CA does not advertise it.
     pub fn tells(&self) -> bool {
         self.serves() && self.is_authorized()
     }
 
-    /// Whether connections to servers use TLS and check their certificate.
+    /// Returns whether connections to servers use TLS and verify the certificate.
     pub fn verifies_servers(&self) -> bool {
         self.verify_outgoing || self.verify_server_hostname
     }
@@ -70,7 +70,7 @@ impl TlsConfig {
         self.ca_file.is_some() || self.ca_path.is_some()
     }
 
-    /// Finds a setting that needs further keys, and returns it with those keys.
+    /// Returns the first setting whose requirements are missing, and a description of them.
     pub fn lacks(&self) -> Option<(&'static str, &'static str)> {
         let authorities = "ca_file or ca_path: peers are checked against these authorities";
         match (&self.cert_file, &self.key_file) {
@@ -98,14 +98,13 @@ pub struct Tls {
     #[debug(skip)]
     connector: TlsConnector,
     server_name: ServerName<'static>,
-    /// Whether peers that connect as servers must have a server's certificate.
+    /// Whether peers that connect as servers must present a server certificate.
     checks_servers: bool,
 }
 
 impl Tls {
-    /// Reads the files that `config` names. Servers are called `server_name`, as in
-    /// `server.dc1.consul`, which their certificates must say if `config` asks for it. Blocks on
-    /// the files.
+    /// Reads the files that `config` names, with blocking I/O. `server_name`, such as
+    /// `server.dc1.consul`, is the name that server certificates must have if `config` requires it.
     ///
     /// # Errors
     /// [`TlsError`].
@@ -133,12 +132,13 @@ impl Tls {
         })
     }
 
-    /// Gives the same for calls to the servers of another datacenter, whose certificates name that one.
+    /// Returns a copy for calls to another datacenter, whose server certificates name that
+    /// datacenter.
     #[must_use]
     pub fn for_datacenter(&self, datacenter: &Datacenter) -> Self {
         let own = self.server_name.to_str();
         let domain = own.splitn(3, '.').nth(2).unwrap_or_default();
-        // Where that is no name of DNS, only a certificate of this datacenter is taken.
+        // If that is not a valid DNS name, only a certificate of the local datacenter is accepted.
         let name = ServerName::try_from(format!("server.{datacenter}.{domain}"));
         Self {
             server_name: name.unwrap_or_else(|_| self.server_name.clone()),
@@ -146,11 +146,11 @@ impl Tls {
         }
     }
 
-    /// Takes TLS in on a connection.
+    /// Performs the server side of the TLS handshake.
     ///
     /// # Errors
-    /// The other side does not speak TLS, or lacks a certificate that it must show; or there is no
-    /// certificate here.
+    /// The peer does not speak TLS or lacks a required certificate, or no certificate is configured
+    /// here.
     pub async fn accept<C>(&self, connection: C) -> io::Result<server::TlsStream<C>>
     where
         C: AsyncRead + AsyncWrite + Unpin,
@@ -165,11 +165,11 @@ impl Tls {
             .map_err(|e| in_plain_words(&e))
     }
 
-    /// Verifies that the peer is a server, where names are checked (`verify_incoming` and
-    /// `verify_server_hostname`): else any client's certificate would open what is for servers.
+    /// Verifies that the peer is a server, if `verify_incoming` and `verify_server_hostname` are
+    /// set. Otherwise any client certificate would grant access to server-only protocols.
     ///
     /// # Errors
-    /// It showed no certificate, or one that does not name servers.
+    /// The peer presented no certificate, or one without the server name.
     pub fn check_server<C>(&self, stream: &server::TlsStream<C>) -> io::Result<()> {
         if !self.checks_servers {
             return Ok(());
@@ -182,16 +182,16 @@ impl Tls {
         verify_server_name(&parsed, &self.server_name).map_err(io::Error::other)
     }
 
-    /// Whether the peer has shown a certificate. It is one of the configured authorities then:
-    /// a certificate is asked for only where it is verified.
+    /// Returns whether the peer presented a certificate. If so, a configured CA signed it, because
+    /// certificates are requested only when they are verified.
     pub fn is_verified<C>(stream: &server::TlsStream<C>) -> bool {
         stream.get_ref().1.peer_certificates().is_some()
     }
 
-    /// Opens TLS on a connection to a server.
+    /// Performs the client side of the TLS handshake with a server.
     ///
     /// # Errors
-    /// The server does not prove what it must, refuses this side, or does not speak TLS.
+    /// The server fails verification, rejects this client, or does not speak TLS.
     pub async fn connect<C>(&self, connection: C) -> io::Result<client::TlsStream<C>>
     where
         C: AsyncRead + AsyncWrite + Unpin,
@@ -201,7 +201,7 @@ impl Tls {
     }
 }
 
-/// Certificate and key, if there are any.
+/// Loads the certificate and key, if configured.
 fn identity(config: &TlsConfig) -> Result<Option<Identity<'_>>, CredentialsError> {
     match (&config.cert_file, &config.key_file) {
         (Some(certificate), Some(key)) => Identity::read(certificate, key).map(Some),

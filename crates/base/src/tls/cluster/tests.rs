@@ -1,4 +1,4 @@
-//! Both sides of a connection in memory, with authorities of their own.
+//! Handshakes over in-memory connections, with test CAs.
 
 use std::fs;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,7 +10,7 @@ use super::*;
 
 const NAME: &str = "server.dc1.consul";
 
-/// A directory that goes with the test.
+/// A temporary directory, removed on drop.
 struct Directory(PathBuf);
 
 impl Directory {
@@ -36,7 +36,7 @@ impl Drop for Directory {
     }
 }
 
-/// Signs certificates.
+/// A test certificate authority.
 struct Authority {
     directory: Directory,
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -58,7 +58,7 @@ impl Authority {
         self.directory.0.join("ca.pem")
     }
 
-    /// A certificate for `name` that is valid in these years; no other settings.
+    /// Returns settings with only a certificate for `name`, valid between the two years.
     fn sign_for(&self, name: &str, [from, to]: [i32; 2]) -> TlsConfig {
         let key = KeyPair::generate().unwrap();
         let mut parameters = CertificateParams::new([name.to_owned()]).unwrap();
@@ -77,7 +77,7 @@ impl Authority {
         self.sign_for(name, [2_000, 4_000])
     }
 
-    /// A client that believes what it signs.
+    /// Returns the settings of a client that trusts this CA.
     fn believer(&self) -> TlsConfig {
         TlsConfig {
             ca_file: Some(self.file()),
@@ -95,7 +95,7 @@ fn refused(config: &TlsConfig) -> String {
     Tls::load(config, NAME).unwrap_err().to_string()
 }
 
-/// Shakes hands and sends an octet each way. What the server and the client say of it.
+/// Performs a handshake and sends a byte each way. Returns the server's and the client's result.
 async fn talk(server: &TlsConfig, client: &TlsConfig) -> [Result<(), String>; 2] {
     let (server, client) = (load(server), load(client));
     let (near, far) = tokio::io::duplex(65_536);
@@ -197,7 +197,7 @@ async fn an_expired_certificate_and_one_that_signs_itself_prove_nothing() {
     let [_, client] = talk(&expired, &authority.believer()).await;
     let reason = client.unwrap_err();
     assert!(reason.contains("certificate expired"), "{reason}");
-    // The authority's own certificate, as a server's.
+    // Use the CA's own certificate as the server certificate.
     let alone = TlsConfig {
         cert_file: Some(authority.file()),
         key_file: Some(

@@ -1,4 +1,4 @@
-//! Decides whether the instances of doubted nodes are in the answer for a service.
+//! Decides whether a service's answer includes instances on nodes that are marked unreachable.
 
 use herald_store::catalog::index::{Eligible, Family, InstanceView, Subset};
 
@@ -6,8 +6,8 @@ use super::tags::Tags;
 use crate::answer::tools::Context;
 use crate::wire::encode::rtype;
 
-/// Chooses the group to answer from: doubted instances count only if no other has a record of the type
-/// that is asked.
+/// Chooses the group to answer from. Instances on unreachable nodes are used only if no other
+/// instance has a record of the queried type.
 #[cold]
 #[inline(never)]
 pub(crate) fn choose_trusted<'v>(
@@ -25,7 +25,8 @@ pub(crate) fn choose_trusted<'v>(
         rtype::A => view.v4.is_some(),
         _ => view.v6.is_some(),
     };
-    // A CNAME stands for all types, so no family can be taken from the other group (RFC 2181 §10.1).
+    // A CNAME covers all types, so it cannot be mixed with addresses from the other group
+    // (RFC 2181 §10.1).
     if matches!(context.qtype, rtype::A | rtype::AAAA) && with_any.has(has_address) {
         let with_family = subset.eligible_to(|group| group.has(|view| counts(view) && fits(view)));
         if with_family.has(|view| counts(view) && fits(view)) {

@@ -1,7 +1,7 @@
-//! Finds the instances that the name of a service denotes.
+//! Finds the instances that a service query name refers to.
 //!
-//! What is registered under a name counts first. Where that is nothing, names count that clients make
-//! of the name of a service by themselves.
+//! An exact match with a registration wins. Failing that, the lookup tries the names that clients
+//! derive from a service name on their own.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -16,24 +16,24 @@ use crate::answer::subject;
 use crate::answer::tools::{Context, Tools};
 use crate::wire::name::{self, Name};
 
-/// The labels of a service's name.
+/// The labels of a service query name, split into service and tags.
 #[derive(Clone, Copy, Debug)]
 struct Form<'n> {
     service: &'n [u8],
     tags: TagLabels<'n>,
 }
 
-/// The tags in a service's name.
+/// The tags in a service query name.
 #[derive(Clone, Copy, Debug)]
 enum TagLabels<'n> {
-    /// One tag, or none: an empty one.
+    /// A single tag, or none if it is empty.
     One(&'n [u8]),
     /// Labels in wire format: one dotted tag, or several tags.
     Dotted(&'n [u8]),
 }
 
 impl<'n> Form<'n> {
-    /// `[<tag>.]<service>`.
+    /// Parses `[<tag>.]<service>`.
     fn plain(name: &'n Name, labels: &Range<usize>) -> Self {
         let service = labels.end.saturating_sub(1);
         Self {
@@ -42,8 +42,8 @@ impl<'n> Form<'n> {
         }
     }
 
-    /// `_service._tag`: exactly two labels that start with `_` (RFC 2782). The tag `tcp`, in any
-    /// case, and an empty one mean all instances.
+    /// Parses `_service._tag`: exactly two labels that start with `_` (RFC 2782). An empty tag, or
+    /// `tcp` in any case, selects all instances.
     fn rfc2782(name: &'n Name, labels: &Range<usize>) -> Option<Self> {
         if labels.len() != 2 {
             return None;
@@ -70,31 +70,31 @@ impl<'n> Form<'n> {
     }
 }
 
-/// Why a name denotes no instances.
+/// Why a name matches no instances.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Absence {
-    /// It does not exist.
+    /// The name does not exist.
     Missing,
-    /// It is part of longer names that exist (RFC 8020).
+    /// The name is an empty non-terminal: longer names below it exist (RFC 8020).
     Empty,
-    /// It is that of an address, as [`ServiceMatch::below`] makes them.
+    /// The name encodes an address, like the SRV targets under [`ServiceMatch::below`].
     Address(IpAddr),
-    /// To find out takes a longer scan than [`Context::scan_max`] allows.
+    /// Deciding would take a longer scan than [`Context::scan_max`] allows.
     Costly,
 }
 
-/// Instances that a name denotes: all of a subset, or those that have several tags.
+/// The instances that a name matches: a whole subset, or its members that have several tags.
 #[derive(Clone, Copy)]
 pub(crate) struct Pool<'v> {
     subset: &'v Subset,
     eligible: &'v Eligible,
     tags: Option<Tags<'v>>,
-    /// Positions in the order of a prepared query; `None` shuffles.
+    /// Positions in the order chosen by a prepared query, or `None` to shuffle.
     order: Option<&'v [usize]>,
 }
 
 impl<'v> Pool<'v> {
-    /// Those of `subset` that have all `tags`.
+    /// Returns the members of `subset` that have all `tags`.
     #[inline]
     fn new(context: &Context<'_>, subset: &'v Subset, tags: Option<Tags<'v>>) -> Self {
         let eligible = subset.undoubted();
@@ -106,7 +106,7 @@ impl<'v> Pool<'v> {
         }
     }
 
-    /// A choice among those that can give a record of `kind`; see [`Selection`].
+    /// Selects among the instances that can produce a record of `kind`. See [`Selection`].
     pub(crate) fn select<'t>(
         &self,
         context: &Context<'_>,
@@ -136,8 +136,8 @@ impl<'v> Pool<'v> {
         )
     }
 
-    /// The instance of a service that has but one, if it can give a record of `kind`: what most
-    /// names denote, so it is worth not setting up a shuffle.
+    /// Returns the only instance, if there is exactly one and it can produce a record of `kind`.
+    /// Most services have one instance, so it pays to skip the shuffle.
     pub(crate) fn only(&self, context: &Context<'_>, kind: Kind) -> Option<&'v InstanceView> {
         let instances = self.eligible.instances();
         if instances.len() != 1 || self.tags.is_some() {
@@ -148,12 +148,12 @@ impl<'v> Pool<'v> {
         fits.then_some(&**instance)
     }
 
-    /// The instance at a position that [`Selection`] yielded.
+    /// Returns the instance at a position that [`Selection`] yielded.
     pub(crate) fn instance(&self, position: usize) -> Option<&'v InstanceView> {
         self.eligible.instances().get(position).map(|view| &**view)
     }
 
-    /// How many can give a record of `kind`.
+    /// Counts the instances that can produce a record of `kind`.
     pub(crate) fn count(&self, context: &Context<'_>, tools: &mut Tools, kind: Kind) -> usize {
         let spans = Spans::of(self.eligible, kind, context.settings.only_passing);
         match self.tags {
@@ -164,8 +164,8 @@ impl<'v> Pool<'v> {
         }
     }
 
-    /// Whether an eligible instance has this address. Others are missing: a tag that is gone may look
-    /// like an address, as the start of a commit's hash does.
+    /// Checks whether an eligible instance has this address. Other addresses are reported as
+    /// missing, because a removed tag, such as a commit hash prefix, can look like an address.
     fn find(&self, ip: IpAddr, scan_max: usize) -> Absence {
         if self.subset.registered() - self.subset.excluded() > scan_max {
             return Absence::Costly;
@@ -181,7 +181,7 @@ impl<'v> Pool<'v> {
         }
     }
 
-    /// As [`Self::count`], but instances that share an address are one to questions for addresses.
+    /// Like [`Self::count`], but for address queries, instances that share an address count once.
     pub(crate) fn count_distinct(
         &self,
         context: &Context<'_>,
@@ -196,20 +196,20 @@ impl<'v> Pool<'v> {
     }
 }
 
-/// A service that was found, and which of its instances a name denotes.
+/// A service that was found, with the instances that the name matches.
 #[derive(Clone, Copy)]
 pub(crate) struct ServiceMatch<'v> {
     pub(crate) view: &'v ServiceView,
     pub(crate) pool: Pool<'v>,
     /// TTL of the service, in seconds.
     pub(crate) ttl: u32,
-    /// The name, in wire format, that the targets of SRV records must lie below.
+    /// The name, in wire format, that SRV targets must be subdomains of.
     pub(crate) below: Option<&'v [u8]>,
     form: Form<'v>,
 }
 
 impl<'v> ServiceMatch<'v> {
-    /// Takes all instances of `view`, in the order of these positions.
+    /// Matches all instances of `view`, in the order given by the positions in `order`.
     pub(crate) fn in_order(
         context: &Context<'_>,
         view: &'v ServiceView,
@@ -229,7 +229,7 @@ impl<'v> ServiceMatch<'v> {
         }
     }
 
-    /// Counts the instances by the reason for which each is not answered.
+    /// Counts the excluded instances by reason.
     pub(crate) fn reasons(&self, tools: &Tools) -> Reasons {
         match self.pool.tags {
             Some(tags) => Reasons::of_all_tags(&tools.catalog.dns().state(), &self.view.name, tags),
@@ -237,7 +237,7 @@ impl<'v> ServiceMatch<'v> {
         }
     }
 
-    /// The tags that its instances have because of the name.
+    /// Returns the tags that the name filters by.
     fn tags(&self) -> Vec<Box<[u8]>> {
         let tags = self.form.tags();
         match self.pool.tags {
@@ -248,7 +248,7 @@ impl<'v> ServiceMatch<'v> {
     }
 }
 
-/// Looks up the service that the first `labels` of `name` denote and hands it to `then`.
+/// Looks up the service named by the first `labels` labels of `name`, and passes it to `on_match`.
 pub(crate) fn resolve<R>(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -266,7 +266,7 @@ pub(crate) fn resolve<R>(
     }
 }
 
-/// Looks up a service as it is written or, where nothing is registered so, with `_` for each `-`.
+/// Looks up a service as written or, if that is not registered, with each `-` replaced by `_`.
 fn spelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -282,8 +282,8 @@ fn spelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     }
 }
 
-/// Looks up a service whose name has `_` where `-` is asked for: gRPC for Java and `java.net.http`
-/// refuse names with `_`. Tags are respelled too.
+/// Looks up a service or tags registered with `_` where the query has `-`. This is needed because
+/// gRPC for Java and `java.net.http` reject names with `_`.
 #[cold]
 #[inline(never)]
 fn respelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
@@ -295,7 +295,7 @@ fn respelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
 ) -> Result<R, (Absence, F)> {
     let last = labels.end.saturating_sub(1);
     let (service, tags) = (last..labels.end, labels.start..last);
-    // A service that has the hyphens itself is the one that is meant.
+    // A service registered with the hyphens takes precedence.
     let there = tools.service(name.label(last), context.settings);
     let is_there = there.is_some_and(|(view, _)| view.is_some());
     let with_service = (!is_there)
@@ -313,9 +313,9 @@ fn respelled<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     Err((Absence::Missing, then))
 }
 
-/// Looks up names that clients put labels before: `_mongodb._tcp.<service>`, and the address that is
-/// the target of an SRV record there. Drivers of MongoDB refuse targets that do not lie below the
-/// name that they were given.
+/// Looks up names with labels that clients prepend: `_mongodb._tcp.<service>`, and the address
+/// names used as SRV targets in its answer. MongoDB drivers reject targets that are not below the
+/// name they were given.
 #[cold]
 #[inline(never)]
 fn prefixed<R>(
@@ -333,7 +333,7 @@ fn prefixed<R>(
                 below: Some(name.suffix(2)),
                 ..found
             };
-            // `_udp` chooses only where services tell their protocols apart.
+            // `_udp` acts as a filter only if the service has instances tagged `udp`.
             if labels == 3
                 && second == b"_udp"
                 && let Some(subset) = found.view.tagged(b"udp")
@@ -355,7 +355,7 @@ fn prefixed<R>(
     }
     let service = spelled(context, tools, name, &(1..labels), |_, found| match ip {
         Some(ip) => found.pool.find(ip, context.scan_max),
-        // RFC 8020: a name above names that exist does exist.
+        // RFC 8020: the parent of existing names exists.
         None => Absence::Empty,
     });
     Err(match service {
@@ -365,8 +365,8 @@ fn prefixed<R>(
     })
 }
 
-/// Looks up what is registered under these labels to the letter; gives `then` back where that is
-/// nothing.
+/// Looks up exactly these labels. If nothing matches, `on_match` is handed back for another
+/// attempt.
 fn registered<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -416,7 +416,8 @@ fn registered<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
         Choice::Missing => return Err((Absence::Missing, then)),
         Choice::Empty => return Err((Absence::Empty, then)),
         Choice::Costly => return Err((Absence::Costly, then)),
-        // `_web._tag` names the instances of `web` only, but may stand above names with more tags.
+        // `_web._tag` matches only instances of `web`, but may be the parent of names with more
+        // tags.
         _ if rfc2782.is_some() => return Err((Absence::Empty, then)),
         Choice::Subset(subset) => Pool::new(context, subset, None),
         Choice::AllTags(subset, tags) => Pool::new(context, subset, Some(tags)),
@@ -431,8 +432,8 @@ fn registered<R, F: FnOnce(&mut Tools, ServiceMatch<'_>) -> R>(
     Ok(then(tools, found))
 }
 
-/// Whether `_tag` stands above `_service._tag` (RFC 2782): any tag in use, and those that mean
-/// none.
+/// Returns whether `label` is the `_tag` parent of a `_service._tag` name (RFC 2782): a tag in use,
+/// or one that means "no tag".
 fn is_tag_label(tools: &Tools, label: &[u8]) -> bool {
     match label.split_first() {
         Some((b'_', b"" | b"tcp")) => true,
@@ -459,21 +460,21 @@ fn choose<'v>(
     }
 }
 
-/// The service and the tags that a name denotes, for explanations.
+/// The service and tags that a name refers to, for `explain`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NameMeaning {
-    /// Name in registered spelling.
+    /// The service name as registered.
     pub(crate) service: ServiceName,
-    /// Tags that an instance must all have, in ASCII lower case; none means all instances.
+    /// The tags that an instance must all have, in ASCII lower case. Empty means all instances.
     pub(crate) tags: Vec<Box<[u8]>>,
     /// Whether the form is `_service._tag`, or `_any._tcp` before the name of a service.
     pub(crate) is_rfc2782: bool,
 }
 
-/// Says what an answer to this name is drawn from.
+/// Returns the service and tags that an answer for `name` is selected from.
 ///
 /// # Errors
-/// Why it denotes no instances.
+/// The reason why the name matches no instances.
 pub(crate) fn describe(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -487,7 +488,7 @@ pub(crate) fn describe(
     })
 }
 
-/// The labels that name the service and, once asked for, the tags in a name of either form.
+/// Splits a name of either form into its service label and a closure that returns its tags.
 pub(crate) fn parts<'n>(
     name: &'n Name,
     labels: usize,

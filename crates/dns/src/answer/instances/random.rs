@@ -1,36 +1,37 @@
-//! The random generator of one worker. Its numbers spread load; nothing secret hangs on them.
+//! A worker's random number generator. It is for load balancing only, and is not cryptographically
+//! secure.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-/// A generator; never shared, so that drawing takes neither lock nor atomic.
+/// A generator that is never shared, so it needs no lock or atomic.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(SmallRng);
 
 impl Random {
-    /// A generator with a seed of its own.
+    /// Creates a randomly seeded generator.
     pub(crate) fn new() -> Self {
         Self::from_seed(rand::random())
     }
 
-    /// The generator of a seed, for tests.
+    /// Creates a generator with a fixed seed, for tests.
     pub(crate) fn from_seed(seed: u64) -> Self {
         Self(SmallRng::seed_from_u64(seed))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub(crate) fn next(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// A number below `end`; 0 if `end` is 0. The bias is below `end` / 2^64.
+    /// Returns a number below `end`, or 0 if `end` is 0. The bias is below `end` / 2^64.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         let end = u64::try_from(end).unwrap_or(u64::MAX);
         let product = u128::from(self.next()) * u128::from(end);
         usize::try_from(product >> 64).unwrap_or(0)
     }
 
-    /// A number between 0 and 1, neither of them.
+    /// Returns a number strictly between 0 and 1.
     pub(crate) fn fraction(&mut self) -> f64 {
         let bits = u32::try_from(self.next() >> 32).unwrap_or(0);
         (f64::from(bits) + 0.5) / 4_294_967_296.0

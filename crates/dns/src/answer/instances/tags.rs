@@ -1,4 +1,4 @@
-//! Which instances of a service a name denotes, and why none of them is answered.
+//! Matches a service's instances by tag, and counts why instances are excluded from the answer.
 
 use std::fmt;
 
@@ -8,30 +8,30 @@ use herald_types::{ServiceName, Status};
 
 use crate::wire::name::labels;
 
-/// Most tags in one name; a name with more is no tag combination.
+/// Maximum number of tags in one name. A name with more is not treated as a tag combination.
 const TAGS_MAX: usize = 8;
 
-/// The instances that a name denotes.
+/// The instances that a name's tags match.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Choice<'v> {
-    /// All of a subset.
+    /// A whole subset.
     Subset(&'v Subset),
-    /// Those of a subset that have all of several tags.
+    /// The members of a subset that have all of several tags.
     AllTags(&'v Subset, Tags<'v>),
-    /// None, but longer names denote some (RFC 8020).
+    /// No instances, but longer names match some (RFC 8020).
     Empty,
-    /// None.
+    /// No instances.
     Missing,
-    /// To find out takes a longer scan than is allowed here.
+    /// Deciding would take a longer scan than is allowed on this thread.
     Costly,
 }
 
-/// Several tags: labels in wire format.
+/// Several tags, as labels in wire format.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tags<'n>(&'n [u8]);
 
 impl Tags<'_> {
-    /// Whether an instance has all of them.
+    /// Returns whether an instance has all of these tags.
     pub(crate) fn are_on(self, view: &InstanceView) -> bool {
         self.are_in(&view.tags)
     }
@@ -44,11 +44,12 @@ impl Tags<'_> {
     }
 }
 
-/// Finds the instances with `tag`, dots included, or else with all of its `labels` as tags.
+/// Finds the instances that have `tag`, dots included, or else those that have each of its `labels`
+/// as a tag.
 ///
-/// Looking for several tags costs a scan of the rarest one's instances, which is not begun where
-/// they, or those of the whole service, are more than `scan_max`; where none of them is eligible,
-/// `is_registered` says whether any registered instance has all tags.
+/// Matching several tags requires a scan of the rarest tag's instances, or of the whole service.
+/// The scan is not started if it would exceed `max_scan`. If no match is eligible, `is_registered`
+/// decides whether any registered instance has all the tags.
 pub(crate) fn choose<'v>(
     view: &'v ServiceView,
     tag: &[u8],
@@ -69,7 +70,7 @@ pub(crate) fn choose<'v>(
     }
 }
 
-/// The rarest of the subsets of all tags, if each is in use and there are several.
+/// Returns the subset of the rarest tag, if there are several tags and each is in use.
 fn all_tags<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
     if !(2..=TAGS_MAX).contains(&labels(wire).count()) {
         return None;
@@ -83,8 +84,8 @@ fn all_tags<'v>(view: &'v ServiceView, wire: &[u8]) -> Option<&'v Subset> {
     rarest
 }
 
-/// Instances that are looked at to find those of several tags, the rarest of which has `rarest`:
-/// where some are not eligible, the state is asked, which knows services only whole.
+/// Returns how many instances must be examined to match several tags. If `rarest` has ineligible
+/// instances, the catalog state must be scanned, and that is not indexed by tag.
 fn scan(view: &ServiceView, rarest: &Subset) -> usize {
     if rarest.excluded() > 0 {
         view.all.registered()
@@ -98,7 +99,7 @@ fn exists(subset: &Subset, tags: Tags<'_>, is_registered: impl FnOnce(Tags<'_>) 
     has_all || (subset.excluded() > 0 && is_registered(tags))
 }
 
-/// Why instances are not answered: how many there are, and how many for each reason.
+/// The number of instances of a service, and how many are excluded for each reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reasons {
     instances: usize,
@@ -109,19 +110,19 @@ pub(crate) struct Reasons {
 }
 
 impl Reasons {
-    /// Those of a subset of which none is eligible.
+    /// Counts the exclusions of a subset that has no eligible instance.
     pub(crate) fn of(subset: &Subset) -> Self {
         Self {
             instances: subset.registered(),
             critical: subset.critical,
             maintenance: subset.maintenance,
-            // With `only_passing`, those that are left warn.
+            // The remaining ones are in warning state, and excluded by `only_passing`.
             warning: subset.registered() - subset.excluded(),
             unencodable: subset.unencodable,
         }
     }
 
-    /// Those of the instances of a service that have all of several tags. A scan of the service.
+    /// Counts the exclusions among the instances that have all `tags`. Scans the whole service.
     pub(crate) fn of_all_tags(state: &Catalog, service: &ServiceName, tags: Tags<'_>) -> Self {
         let mut reasons = Self::default();
         let instances = state.service(service).into_iter();
@@ -148,7 +149,7 @@ impl Reasons {
         reasons
     }
 
-    /// Whether any instance is registered.
+    /// Returns whether any instance is registered.
     pub(crate) fn any(self) -> bool {
         self.instances > 0
     }

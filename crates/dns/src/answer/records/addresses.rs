@@ -1,5 +1,5 @@
-//! The A, AAAA and CNAME records of a node or of a service's instances, for the name asked or for the
-//! target of an alias.
+//! Writes the A, AAAA and CNAME records of a node or of a service's instances, for the query name
+//! or for the target of an alias.
 
 use std::net::IpAddr;
 
@@ -13,10 +13,10 @@ use crate::wire::compress::{NameParts, Place};
 use crate::wire::encode::rtype;
 use crate::wire::message::{Message, Section, Unwritten};
 
-/// Least octets of an address record with a compressed owner.
+/// Minimum size of an address record with a compressed owner name.
 const ADDRESS_OCTETS_MIN: usize = 16;
 
-/// Where records go.
+/// The section, owner name and TTL of the records to write.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Spot<'a> {
     pub(crate) section: Section,
@@ -27,14 +27,14 @@ pub(crate) struct Spot<'a> {
 /// The outcome of writing addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// They are written, or there were none; whether any did not fit.
+    /// The addresses, if any, were written. `truncated` is set if some did not fit.
     Done { truncated: bool },
-    /// A CNAME is written instead; its target is here.
+    /// A CNAME was written instead. Holds the position of its target.
     Alias(Place),
 }
 
-/// Writes the address records that fit the type asked or, where all instances have host names, one
-/// CNAME: RFC 2181 §10.1 allows none beside other records.
+/// Writes the address records of the queried type or, if all instances have host names, a single
+/// CNAME. RFC 2181 §10.1 forbids a CNAME alongside other records.
 pub(crate) fn put_service(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -50,6 +50,7 @@ pub(crate) fn put_service(
         _ => None,
     };
     if let Some(kind) = kind {
+        // Fast path: a single instance needs no shuffling.
         if let Some(instance) = pool.only(context, kind) {
             let choice = std::iter::once((0, instance));
             let (_, limit) = put_each(context, message, spot, kind, choice);
@@ -71,11 +72,12 @@ pub(crate) fn put_service(
                 };
                 partial::note(context, tools, found, cut);
             }
-            // The operator's own limit is nothing that a client could fetch over TCP.
+            // Do not set TC for `a_record_limit`: a retry over TCP would return no more records.
             let truncated = limit.is_some_and(|limit| limit != Limit::Addresses);
             return Step::Done { truncated };
         }
     }
+    // The name has records of another type, which rules out a CNAME.
     if pool.count(context, tools, Kind::Any) > 0 {
         return Step::Done { truncated: false };
     }
@@ -83,7 +85,7 @@ pub(crate) fn put_service(
         return Step::Done { truncated: false };
     };
     match instance.host() {
-        // A service that is said to be where it is asked is where its node is.
+        // An instance whose host name is the queried name itself resolves to its node's address.
         Some(host) if message.is_same(spot.owner, host) => {
             put_node(context, tools, message, spot, &instance.node)
         }
@@ -92,7 +94,8 @@ pub(crate) fn put_service(
     }
 }
 
-/// Writes one address for each instance. How many there are now, and what left the others out.
+/// Writes one address per instance. Returns the number written, and the limit that stopped it, if
+/// any.
 fn put_each<'v>(
     context: &Context<'_>,
     message: &mut Message<'_>,
@@ -125,7 +128,7 @@ fn put_each<'v>(
     (written, None)
 }
 
-/// Writes the address that fits the type asked, or a CNAME where the address is a host name.
+/// Writes the node's address of the queried type, or a CNAME if its address is a host name.
 pub(crate) fn put_node(
     context: &Context<'_>,
     tools: &Tools,

@@ -1,7 +1,7 @@
-//! Follows aliases within a worker's own catalog, without allocation (RFC 1034 §4.3.2).
+//! Follows CNAMEs within a worker's own catalog, without allocating (RFC 1034 §4.3.2).
 //!
-//! A chain ends at its first repeat. One that does not end here is noted in [`Tools::open_alias`], and
-//! `aliases` finishes it on the slow path.
+//! A chain stops at its first repeated name. A chain that cannot be finished here is recorded in
+//! [`Tools::open_alias`], and `aliases` completes it on the slow path.
 
 use super::addresses::{Spot, Step, put_node, put_service};
 use super::zone;
@@ -15,11 +15,11 @@ use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section};
 use crate::wire::name::Name;
 
-/// Most names that are looked up behind the first alias.
+/// Maximum number of names looked up after the first alias.
 const DEPTH_MAX: usize = 3;
 
-/// Writes what the name at `alias` leads to, with the type that was asked. Whether anything was
-/// left out for want of room.
+/// Writes the records of the queried type that the name at `alias` resolves to. Returns whether any
+/// were omitted for lack of space.
 pub(crate) fn follow(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -28,8 +28,9 @@ pub(crate) fn follow(
     alias: Place,
 ) -> bool {
     if context.qtype == rtype::CNAME {
-        return false; // The alias itself was asked for (RFC 1034 §3.6.2).
+        return false; // The query is for the CNAME itself (RFC 1034 §3.6.2).
     }
+    // Move the scratch name out, so that it can be used while the worker state is borrowed mutably.
     let mut name = std::mem::take(&mut tools.inner);
     let mut followed = [None; DEPTH_MAX];
     let mut place = alias;
@@ -58,7 +59,7 @@ pub(crate) fn follow(
             owner: NameParts::Again(place),
             ..spot
         };
-        // The aliases on the way count for none of the answers that the client is to get.
+        // Intermediate aliases do not count against the answer limit.
         let context = Context {
             answers_max: context.answers_max.saturating_add(depth + 1),
             ..*context
@@ -72,7 +73,8 @@ pub(crate) fn follow(
                 if message.at > written {
                     open = None;
                 } else if !left && matches!(context.qtype, rtype::A | rtype::AAAA) {
-                    // Stub resolvers ask for both families, so the denial of one must be as cheap.
+                    // Stub resolvers query both address families, so NODATA must stay on the fast
+                    // path too.
                     let owner = place.without_first(name.start(keyword));
                     zone::deny(message, Rcode::NoError, NameParts::Again(owner));
                     open = None;
@@ -85,15 +87,17 @@ pub(crate) fn follow(
     match spot.section {
         // RFC 1034 §4.3.2: the CNAME itself answers ANY.
         Section::Answer if context.qtype != rtype::ANY => tools.open_alias = open,
-        // The client asks for a target that has no address here.
+        // Drop an unresolved chain from the additional section. The client will query the target
+        // itself.
         Section::Additional if open.is_some() => message.rewind(start),
         _ => {}
     }
     truncated
 }
 
-/// Writes the records of `name`. Also returns the label at which the owner of its SOA record begins.
-/// `None`, with nothing written, unless this catalog is sure to answer the name.
+/// Writes the records of `name`, and also returns the label at which the owner of its SOA record
+/// starts. Returns `None`, having written nothing, unless this catalog is certain to answer the
+/// name.
 fn resolve(
     context: &Context<'_>,
     tools: &mut Tools,

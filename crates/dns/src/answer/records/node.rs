@@ -1,4 +1,4 @@
-//! Names of nodes: their address, and their metadata as TXT records.
+//! Answers node queries with the node's address, and its metadata as TXT records.
 
 use herald_store::catalog::index::NodeView;
 
@@ -10,7 +10,8 @@ use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section, Unwritten};
 use crate::wire::name::Name;
 
-/// Answers the name of a node, which is the first `labels` of `name`. Its health does not matter.
+/// Answers a query for the node named by the first `labels` labels of `name`, regardless of its
+/// health.
 pub(crate) fn answer(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -23,7 +24,7 @@ pub(crate) fn answer(
     };
     let guard = match tools.node_of_labels(name.wire(0, labels)) {
         Ok(guard) => guard,
-        // RFC 8020: a name above names that exist does exist.
+        // RFC 8020: the parent of existing names exists.
         Err(true) => return deny(message, Rcode::NoError),
         Err(false) => return deny(message, Rcode::NxDomain),
     };
@@ -51,7 +52,7 @@ pub(crate) fn answer(
         };
         let mark = message.mark();
         if put_metadata(message, spot, node).is_err() {
-            message.rewind(mark); // All of it or nothing: no one asked for it.
+            message.rewind(mark); // Unrequested metadata is sent completely or not at all.
         }
     }
     verdict

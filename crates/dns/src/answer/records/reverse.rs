@@ -1,5 +1,4 @@
-//! Reverse names: owners of addresses (RFC 1035 §3.5, RFC 3596 §2.5). Answered from an index, never
-//! by a scan.
+//! Answers reverse lookups (RFC 1035 §3.5, RFC 3596 §2.5) from an address index, never by scanning.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -13,41 +12,44 @@ use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section, Unwritten};
 use crate::wire::name::{LABEL_OCTETS_MAX, Name};
 
-/// Labels of `in-addr.arpa` and `ip6.arpa`.
+/// Number of labels in `in-addr.arpa` and `ip6.arpa`.
 const APEX_LABELS: usize = 2;
-/// Labels of a whole IPv4 name: four numbers and the apex's two.
+/// Number of labels in a complete IPv4 name: four numbers and the apex.
 const V4_LABELS: usize = 6;
-/// Labels of a whole IPv6 name: 32 digits and the apex's two.
+/// Number of labels in a complete IPv6 name: 32 digits and the apex.
 const V6_LABELS: usize = 34;
 
 /// The meaning of a name below `arpa.`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reverse {
-    /// A whole address.
+    /// A complete address.
     Address(IpAddr),
-    /// Part of one, or an apex: it exists, since longer names may.
+    /// An address prefix or an apex. It exists, because longer names may.
     Part,
     /// Neither.
     Other,
 }
 
-/// Whether the recursors, if there are any, answer `name` whatever the catalog holds.
+/// Returns whether `name` goes to the recursors, if there are any, regardless of what the catalog
+/// holds.
 ///
-/// The catalog has only whole addresses. A validating resolver needs the SOA, NS, DS and DNSKEY
+/// The catalog has only complete addresses. A validating resolver needs the SOA, NS, DS and DNSKEY
 /// records above them, or it rejects every signed PTR record.
 pub(crate) fn is_for_recursors(name: &Name, zone: &Zone, qtype: u16) -> bool {
-    // The length is enough here: `answer` reads the address, and passes on what it does not find.
+    // The label count is enough here: `answer` parses the address, and forwards what it does not
+    // find.
     let is_v4 = || zone.wire.ends_with(b"\x07in-addr\x04arpa\0");
     if name.labels() == V6_LABELS || (name.labels() == V4_LABELS && is_v4()) {
         return false;
     }
-    // In a zone of `reverse_zones` the parents of the catalog's addresses must go on existing. A
-    // recursor would deny those of private ranges (RFC 6303).
+    // In a `reverse_zones` zone, the parents of the catalog's addresses must continue to exist. A
+    // recursor would deny those in private ranges (RFC 6303).
     let is_own_parent = zone.labels > APEX_LABELS && read(name) == Reverse::Part;
     !is_own_parent || matches!(qtype, rtype::DS | rtype::DNSKEY)
 }
 
-/// Answers a reverse name; `zone` owns the SOA. `None` if recursors are to be asked.
+/// Answers a reverse lookup, with `zone` as the owner of the SOA. Returns `None` to forward the
+/// query to the recursors.
 pub(crate) fn answer(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -103,7 +105,7 @@ fn put(
     )
 }
 
-/// Writes the labels of a dotted name into `wire`, without a root.
+/// Encodes the labels of a dotted name into `wire`, without the root.
 fn labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
     let mut at = 0;
     for label in text.split('.') {
@@ -120,7 +122,7 @@ fn labels<'w>(text: &str, wire: &'w mut [u8]) -> Option<&'w [u8]> {
     wire.get(..at)
 }
 
-/// The meaning of a name below `arpa.`.
+/// Parses a name below `arpa.`.
 pub(crate) fn read(name: &Name) -> Reverse {
     let labels = name.labels();
     match name.suffix(labels.saturating_sub(2)) {
@@ -139,7 +141,7 @@ pub(crate) fn read(name: &Name) -> Reverse {
     }
 }
 
-/// Four decimal numbers without leading zeros, the last one first.
+/// Parses four decimal numbers without leading zeros, in reverse order.
 fn read_v4(name: &Name) -> Option<IpAddr> {
     let mut octets = [0; 4];
     for (label, octet) in octets.iter_mut().rev().enumerate() {
@@ -155,7 +157,7 @@ fn read_v4(name: &Name) -> Option<IpAddr> {
     Some(Ipv4Addr::from(octets).into())
 }
 
-/// 32 hexadecimal digits, the last one first.
+/// Parses 32 hexadecimal digits, in reverse order.
 fn read_v6(name: &Name) -> Option<IpAddr> {
     let mut bits = 0_u128;
     for label in (0..32).rev() {

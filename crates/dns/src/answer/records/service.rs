@@ -1,4 +1,4 @@
-//! Names of services: the answer for the instances that `lookup` finds.
+//! Answers service queries with the instances that `lookup` finds.
 
 use super::addresses::{Spot, Step, put_service};
 use super::{chain, srv, zone};
@@ -12,9 +12,9 @@ use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section};
 use crate::wire::name::Name;
 
-/// Answers the name of a service, whose first `labels` labels stand before the keyword. An
-/// `implied` keyword leaves SRV records only. `None`, with nothing written, where that takes too
-/// long for here, or where another datacenter is to answer.
+/// Answers a query for the service named by the `labels` labels before the keyword. If the keyword
+/// is `implied`, only SRV records exist. Returns `None`, having written nothing, if the lookup is
+/// too expensive for this thread or another datacenter should answer.
 pub(crate) fn answer(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -49,8 +49,8 @@ pub(crate) fn answer(
     })
 }
 
-/// Writes the records of a service that has eligible instances. Whether any was left out for want of
-/// room.
+/// Writes the records of a service that has eligible instances. Returns whether any were omitted
+/// for lack of space.
 pub(crate) fn put_found(
     context: &Context<'_>,
     tools: &mut Tools,

@@ -1,5 +1,5 @@
-//! SRV records (RFC 2782) and what comes with them: the addresses of their targets, and the
-//! metadata of their nodes.
+//! Writes SRV records (RFC 2782) and their additional records: the addresses of the targets and the
+//! metadata of the nodes.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow;
@@ -17,13 +17,14 @@ use crate::wire::compress::{NameParts, Place, WholeName};
 use crate::wire::encode::rtype;
 use crate::wire::message::{Message, Section, Unwritten};
 
-/// Octets that hardly any SRV record is shorter than.
+/// A practical lower bound on the size of an SRV record.
 const RECORD_OCTETS_MIN: usize = 36;
 
-/// Writes SRV records and what belongs to them. Whether a record was left out for want of room.
+/// Writes SRV records and their additional records. Returns whether an SRV record was omitted for
+/// lack of space.
 ///
-/// What does not fit is given up in this order: metadata, addresses, records. A client can ask for an
-/// address that it misses, but not for an instance that it does not know of.
+/// When space runs out, metadata is dropped first, then addresses, then SRV records. A client can
+/// query a missing address, but not an instance that it has never heard of.
 pub(crate) fn put(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -31,6 +32,8 @@ pub(crate) fn put(
     found: &ServiceMatch<'_>,
 ) -> bool {
     let (pool, ttl) = (found.pool, found.ttl);
+    // Move the scratch vector out, so that it can be used while the worker state is borrowed
+    // mutably.
     let mut glue = std::mem::take(&mut tools.glue);
     glue.clear();
     let limit = put_records(context, tools, message, found, &mut glue);
@@ -40,7 +43,7 @@ pub(crate) fn put(
         if complete.is_ok() && limit.is_none() && glue.iter().any(|glue| glue.has_txt) {
             let mark = message.mark();
             if put_metadata(message, pool, ttl, &mut glue).is_err() {
-                message.rewind(mark); // Part of it would look like all of it.
+                message.rewind(mark); // Partial metadata would be mistaken for all of it.
             }
         }
     }
@@ -48,7 +51,7 @@ pub(crate) fn put(
     limit.is_some()
 }
 
-/// Writes the records themselves. What left some out, if anything did.
+/// Writes the SRV records, and returns the limit that cut them short, if any.
 fn put_records(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -94,7 +97,7 @@ fn put_records(
     Some(limit)
 }
 
-/// SRV records being written.
+/// Writes the SRV records of one answer.
 struct Records<'a, 'b> {
     context: &'a Context<'a>,
     message: &'a mut Message<'b>,
@@ -106,7 +109,7 @@ struct Records<'a, 'b> {
 }
 
 impl Records<'_, '_> {
-    /// Writes one record, or breaks off where it is one too many.
+    /// Writes one record, or breaks if a limit has been reached.
     fn put(&mut self, position: usize, instance: &InstanceView) -> ControlFlow<()> {
         if self.message.answers() >= self.context.answers_max {
             return ControlFlow::Break(());
@@ -135,7 +138,7 @@ impl Records<'_, '_> {
     }
 }
 
-/// The target of an instance's SRV record, and the target's addresses.
+/// Returns the target of an instance's SRV record, and the target's addresses.
 fn target<'v>(
     message: &Message<'_>,
     instance: &'v InstanceView,
@@ -149,7 +152,7 @@ fn target<'v>(
         Target::V4(ip) => own((*ip).into()),
         Target::V6(ip) => own((*ip).into()),
         Target::Node => node(&instance.node),
-        // A service that is said to be where it is asked is where its node is.
+        // An instance whose host name is the query name itself resolves to its node.
         Target::Host(host) if message.is_question(host) => match instance.node.alias() {
             Some(host) => (Some(WholeName::Host(host)), [None, None]),
             None => node(&instance.node),
@@ -158,8 +161,8 @@ fn target<'v>(
     }
 }
 
-/// A target below the name asked, as [`Absence::Address`] reads it; `None` for a host name. Of two
-/// addresses it is the IPv4 one, which most clients can reach.
+/// Returns a target below the query name, in the form that [`Absence::Address`] recognizes, or
+/// `None` for a host name. IPv4 is preferred, because most clients can reach it.
 ///
 /// [`Absence::Address`]: super::lookup::Absence::Address
 fn target_below<'v>(
@@ -171,9 +174,9 @@ fn target_below<'v>(
     Some((Some(WholeName::Below(ip, below)), [Some(ip), None]))
 }
 
-/// Writes the addresses of all targets: one for each record, although several may have one target,
-/// since HAProxy gives each address to the next record that has none yet. Those of the other family
-/// follow behind, so that it never mistakes them for addresses of further records.
+/// Writes the addresses of all targets. Each SRV record gets one, even if records share a target,
+/// because HAProxy assigns each address to the next record that has none. Addresses of the second
+/// family come last, so that HAProxy never assigns them to other records.
 fn put_addresses(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(), Unwritten> {
     let mut has_both = false;
     for glue in glue {
@@ -194,7 +197,7 @@ fn put_addresses(message: &mut Message<'_>, glue: &[Glue], ttl: u32) -> Result<(
     Ok(())
 }
 
-/// Writes what those targets lead to that have no address themselves.
+/// Follows the targets that have no address of their own, and writes what they resolve to.
 fn put_chains(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -221,14 +224,15 @@ fn put_chains(
     Ok(())
 }
 
-/// Writes the metadata of all nodes, each once.
+/// Writes the metadata of each node once.
 fn put_metadata(
     message: &mut Message<'_>,
     pool: Pool<'_>,
     ttl: u32,
     glue: &mut [Glue],
 ) -> Result<(), Unwritten> {
-    // Equal nodes side by side; first a record whose target is the node's name, to point to.
+    // Group by node. Records that target the node's name come first, so that TXT owners can point
+    // to it.
     glue.sort_unstable_by_key(|glue| (glue.node, !glue.is_node));
     let mut last = None;
     for glue in glue {
@@ -257,7 +261,7 @@ fn put_metadata_of(
         match message.ready(Section::Additional, owner, rtype::TXT, ttl, rdata) {
             Ok(place) => owner = NameParts::Again(place),
             Err(Unwritten::Full) => return Err(Unwritten::Full),
-            // A name that no message can carry: the SRV record does without it.
+            // The node's name cannot be encoded, so the SRV record goes without metadata.
             Err(Unwritten::Unencodable) => return Ok(()),
         }
     }

@@ -1,6 +1,6 @@
-//! The zone's own records: SOA, NS and `ns.<zone>`, and answers that say that there is nothing.
+//! The zone's own records (SOA, NS and `ns.<zone>`), and negative answers.
 //!
-//! It also answers names that spell an address, and concludes each answer.
+//! This module also answers names that encode an address, and determines each answer's outcome.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,18 +16,18 @@ use crate::wire::encode::{Rcode, rtype};
 use crate::wire::message::{Message, Section, Unwritten};
 use crate::wire::name::Name;
 
-/// Service whose instances are the servers.
+/// The service whose instances are the servers.
 pub(crate) const SERVERS: &[u8] = b"consul";
-/// Most name servers in one answer.
+/// Maximum number of name servers in one answer.
 const NAME_SERVERS_MAX: usize = 3;
 
-/// NODATA or NXDOMAIN: an SOA in authority, as RFC 2308 §2.1 and §2.2 ask, so that resolvers know how
-/// long to believe it (§5).
+/// Writes a NODATA or NXDOMAIN answer. The authority section gets an SOA (RFC 2308 §2.1, §2.2),
+/// which tells resolvers how long to cache it (§5).
 ///
-/// `owner` is the lowest name that a resolver may forward here, such as `service.<zone>`: BIND turns
-/// NODATA into SERVFAIL if the SOA is from above the zone that it forwards.
+/// `owner` is the lowest name that a resolver may forward to herald, such as `service.<zone>`. BIND
+/// turns NODATA into SERVFAIL if the SOA is from above the zone that it forwards.
 pub(crate) fn deny(message: &mut Message<'_>, rcode: Rcode, owner: NameParts<'_>) -> Verdict {
-    // Left out only where a very long zone does not fit in a very small answer.
+    // This fails only if a very long zone name does not fit in a very small answer.
     let _ = message.soa(Section::Authority, owner, serial());
     Verdict {
         rcode,
@@ -36,7 +36,7 @@ pub(crate) fn deny(message: &mut Message<'_>, rcode: Rcode, owner: NameParts<'_>
     }
 }
 
-/// A question for the zone itself.
+/// Answers a query for the zone apex.
 pub(crate) fn answer_apex(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -59,7 +59,7 @@ pub(crate) fn answer_apex(
     }
 }
 
-/// `ns.<zone>`: the addresses of up to three servers, or of this agent's own node.
+/// Answers `ns.<zone>` with the addresses of up to three servers, or else of this agent's own node.
 pub(crate) fn answer_name_server(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -78,7 +78,7 @@ pub(crate) fn answer_name_server(
     }
 }
 
-/// The addresses behind `ns.<zone>` that fit the type asked.
+/// Writes the addresses of `ns.<zone>` that match the query type.
 pub(crate) fn put_server_addresses(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -96,14 +96,14 @@ pub(crate) fn put_server_addresses(
     let own = own.as_deref().and_then(Option::as_ref);
     for node in servers.iter().flatten().chain(own) {
         for ip in addresses(node).filter(|ip| fits_type(context.qtype, *ip)) {
-            // What does not fit is left out: any one server will do.
+            // Skip what does not fit, since any one server will do.
             let _ = message.address(section, owner, context.settings.node_ttl, ip);
         }
     }
 }
 
-/// Writes the NS records of the name asked and the addresses of their targets. Whether any NS
-/// record was left out.
+/// Writes the NS records of the query name and the addresses of their targets. Returns whether any
+/// NS record was omitted.
 fn put_name_servers(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -134,7 +134,8 @@ fn put_name_servers(
     truncated
 }
 
-/// Up to three nodes with an eligible server, in random order, each once, the rest `None`.
+/// Picks up to three distinct nodes with an eligible server, in random order. Unused entries are
+/// `None`.
 fn servers(
     context: &Context<'_>,
     tools: &mut Tools,
@@ -190,13 +191,13 @@ fn lower_case<'l>(node: &NodeView, label: &'l mut [u8; 64]) -> Option<&'l [u8]> 
     Some(label)
 }
 
-/// Serial of the SOA: the time, since the zone changes all the time.
+/// Returns the SOA serial. It is the current time, since the zone changes constantly.
 fn serial() -> u32 {
     let seconds = clock::since_epoch().as_secs();
     u32::try_from(seconds & u64::from(u32::MAX)).unwrap_or(0)
 }
 
-/// The address in its own name, as in `<hex>.addr`; other types are NODATA.
+/// Answers with the address encoded in the name, as in `<hex>.addr`. Other query types get NODATA.
 pub(crate) fn answer_address(
     context: &Context<'_>,
     message: &mut Message<'_>,
@@ -219,8 +220,8 @@ pub(crate) fn answer_address(
     Verdict::answered(written == Err(Unwritten::Full))
 }
 
-/// NODATA where nothing was written, unless something was left out for want of room. The keyword is
-/// the label of `name` behind the first `labels`.
+/// Determines the outcome of an answer: NODATA if nothing was written, unless records were omitted
+/// for lack of space. The keyword is the label of `name` after the first `labels`.
 pub(crate) fn conclude(
     context: &Context<'_>,
     message: &mut Message<'_>,
@@ -233,7 +234,7 @@ pub(crate) fn conclude(
             let owner = NameParts::end_of_question(name, labels);
             deny(message, Rcode::NoError, owner)
         }
-        // An empty answer without TC would say that there is nothing.
+        // An empty answer without TC would mean that there are no records.
         (0, true) => Verdict::answered(true),
         (_, truncated) => Verdict::answered(truncated && context.settings.enable_truncate),
     }

@@ -1,4 +1,4 @@
-//! What an operator may choose about answers, as configured. `settings` checks it.
+//! The DNS answer options as the operator configured them. `settings` validates them.
 
 mod recursors;
 mod transfer;
@@ -19,7 +19,7 @@ keys! {
     /// Timers of the SOA record, in whole seconds (`dns_config.soa`, RFC 1035 §3.3.13).
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub struct Soa {
-        /// Seconds between two refreshes of a secondary name server, as the SOA record tells them.
+        /// Refresh interval of secondary name servers in seconds, as published in the SOA record.
         /// Default: 3600, or 10 with zone transfer.
         refresh: Option<Duration> => key_with("dns_config.soa.refresh", |it| Some(seconds(it))).reloads(),
         /// Seconds after which a secondary name server retries a failed refresh. Default: 600, or 5
@@ -34,79 +34,81 @@ keys! {
 }
 
 keys! {
-    /// The choices as configured, unchecked. Times count in whole seconds; fractions are cut off.
+    /// The options as configured, not yet validated. Durations are truncated to whole seconds.
     #[derive(Clone, Debug)]
     pub struct Options {
         /// Domain that DNS answers for.
         domain: String = "consul.".to_owned()
             => key_with("domain", |it| domain(it.filled()?)).shown("DNSDomain"),
-        /// Second domain with the same content.
+        /// Alternative domain that serves the same records.
         alt_domain: Option<String>
             => key_with("alt_domain", |it| Some(domain(it.filled()?))).shown("DNSAltDomain"),
         /// The local datacenter.
         datacenter: Datacenter = datacenter,
         /// This agent's node, which `ns.<zone>` falls back to.
         node_name: NodeName = node_name,
-        /// TTL of the records of nodes.
+        /// TTL of node records.
         node_ttl: Duration
             => key_with("dns_config.node_ttl", ttl).reloads().shown_as("DNSNodeTTL", time),
-        /// TTL of the records of services, by service name. A name that ends in `*` is a prefix. A
-        /// whole name wins over a prefix, and a longer prefix over a shorter one.
+        /// TTL of service records, by service name. A name that ends in `*` is a prefix. An exact
+        /// name takes precedence over a prefix, and a longer prefix over a shorter one.
         service_ttl: BTreeMap<String, Duration>
             => key_with("dns_config.service_ttl", |it| it.map(ttl).map(BTreeMap::from_iter))
                 .reloads(),
-        /// Leaves instances with a warning out of the answers, as well as critical ones.
+        /// Excludes instances in warning state from answers, as well as critical ones.
         only_passing: bool => key("dns_config.only_passing").reloads().shown("DNSOnlyPassing"),
-        /// Sets the TC flag on a UDP answer that lacks records, so that the client asks again over
+        /// Sets the TC flag on a UDP answer that omits records, so that the client retries over
         /// TCP.
         enable_truncate: bool
             => key("dns_config.enable_truncate").reloads().shown("DNSEnableTruncate"),
-        /// Most records in a UDP answer to a client without EDNS; more than 8 count as 8.
+        /// Maximum number of records in a UDP answer to a client without EDNS. Values above 8 are
+        /// treated as 8.
         udp_answer_limit: usize = 3
             => integer("dns_config.udp_answer_limit", 1..=65_535)
                 .reloads().shown("DNSUDPAnswerLimit"),
-        /// Most addresses in one answer over any transport; 0 is no limit.
+        /// Maximum number of addresses in one answer, over any transport; 0 means no limit.
         a_record_limit: usize
             => integer("dns_config.a_record_limit", 0..=65_535).reloads().shown("DNSARecordLimit"),
-        /// Spells out each name in an answer instead of compressing it.
+        /// Disables name compression in answers.
         disable_compression: bool
             => key("dns_config.disable_compression").reloads().shown("DNSDisableCompression"),
-        /// Adds the metadata of nodes to the additional section, as TXT records.
+        /// Adds node metadata to the additional section as TXT records.
         enable_additional_node_meta_txt: bool = true
             => key("dns_config.enable_additional_node_meta_txt").reloads().shown("DNSNodeMetaTXT"),
         /// Timers of the SOA record.
         soa: Soa => part(),
-        /// Lets DNS answer from the agent's memory without asking the leader.
+        /// Lets DNS answer from the agent's memory without consulting the leader.
         allow_stale: bool = true => key("dns_config.allow_stale").reloads().shown("DNSAllowStale"),
-        /// Age of the agent's memory above which DNS asks the leader first.
+        /// Maximum age of the agent's data. Beyond it, DNS consults the leader before answering.
         max_stale: Duration = Duration::from_secs(87_600 * 3_600)
             => key("dns_config.max_stale").reloads(),
-        /// Largest UDP answer in octets, whatever the client accepts. It keeps a query with a
-        /// forged source from causing a flood. Default: 65000 for this machine and its networks,
-        /// 1232 for others.
+        /// Maximum size of a UDP answer in bytes, whatever the client accepts. It limits
+        /// amplification by queries with a forged source address. Default: 65000 for this machine
+        /// and its networks, 1232 for others.
         udp_response_max: Option<u16>
             => key_with("dns_config.udp_response_max", |it| Some(it.integer(512..=65_000)))
                 .reloads(),
         /// The networks of this machine's interfaces.
         own_networks: Vec<Network> => derived().reloads(),
-        /// Zones below `in-addr.arpa.` or `ip6.arpa.` that own the SOA record of the reverse names
-        /// in them.
+        /// Zones below `in-addr.arpa.` or `ip6.arpa.` that are used as the owner of the SOA record
+        /// for the reverse names in them.
         reverse_zones: Vec<String>
             => key_with("dns_config.reverse_zones", |all| all.list(domain)).reloads(),
-        /// EDNS size that herald advertises, 512 to 65,535 octets: only what it receives.
+        /// The EDNS size that herald advertises, 512 to 65,535 bytes. It applies only to what
+        /// herald receives.
         edns_size: u16 = 1232,
-        /// The static zones, which the slow path serves. A longer zone wins over a shorter one, also
-        /// over `domain`.
+        /// The static zones, which the slow path serves. The longest matching zone wins, even over
+        /// `domain`.
         slow_zones: Vec<String>,
         /// The name servers for all other names.
         recursors: RecursorOptions => part(),
-        /// The name servers that get a copy of the zone.
+        /// The secondary name servers that receive a copy of the zone.
         transfer: TransferOptions => part(),
     }
     pub fn new(datacenter: Datacenter, node_name: NodeName);
 }
 
-/// Longest time to live, in seconds (RFC 2181 §8).
+/// Maximum TTL, in seconds (RFC 2181 §8).
 const TTL_SECONDS_MAX: u32 = 2_147_483_647;
 
 fn seconds(field: &mut Field<'_>) -> Option<Duration> {
@@ -124,10 +126,10 @@ fn ttl(field: &mut Field<'_>) -> Option<Duration> {
     }
 }
 
-/// Why options are not acceptable. Nothing was changed: the settings before stay in force.
+/// Why the options are invalid. Nothing was changed, and the previous settings remain in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SettingsError {
-    /// A zone's name is no domain name, or too long for the names that are made below it.
+    /// A zone's name is not a valid domain name, or is too long for the names generated below it.
     #[error("{key}: {source}")]
     Domain {
         /// Configuration key.
@@ -146,30 +148,30 @@ pub enum SettingsError {
         "dns_config.reverse_zones: {zone:?} is not in-addr.arpa, ip6.arpa or below one of them"
     )]
     ReverseZone {
-        /// The zone that was refused.
+        /// The rejected zone.
         zone: String,
     },
-    /// A time is longer than a TTL can be.
+    /// A duration exceeds the maximum TTL.
     #[error("{key} is {seconds} s, at most 2147483647 s are allowed (RFC 2181 section 8)")]
     Seconds {
         /// Configuration key.
         key: String,
-        /// Time found, in seconds.
+        /// The configured duration, in seconds.
         seconds: u64,
     },
-    /// A TSIG key lacks its name or its secret.
+    /// A TSIG key is missing its name or its secret.
     #[error("dns_config.transfer.key_name and dns_config.transfer.key_secret need each other")]
     HalfKey,
-    /// A number outside its range.
+    /// A number is out of range.
     #[error("{key} is {value}, {min} to {max} are allowed")]
     Range {
         /// Configuration key.
         key: &'static str,
-        /// Number found.
+        /// The configured value.
         value: usize,
-        /// Least allowed.
+        /// The minimum allowed.
         min: usize,
-        /// Most allowed.
+        /// The maximum allowed.
         max: usize,
     },
 }

@@ -1,4 +1,4 @@
-//! The configuration keys of the recursors.
+//! The settings of the recursors.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -10,42 +10,43 @@ keys! {
     /// The name servers that answer for names outside herald's zones.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct RecursorOptions {
-        /// Name servers that are asked for names outside herald's zones and for unknown reverse
-        /// names: IP addresses, host names or address templates, each with an optional port (53). A
-        /// host name is resolved at the start and at a reload. Default: none, and such names are
-        /// refused.
+        /// Name servers to which names outside herald's zones and unknown reverse names are
+        /// forwarded: IP addresses, host names or address templates, each with an optional port
+        /// (53). Host names are resolved at startup and on reload. Default: none, and such names
+        /// are refused.
         entries: Vec<String> => key("recursors").reloads(),
-        /// The addresses that `entries` stand for.
+        /// The addresses that `entries` resolve to.
         addresses: Vec<SocketAddr> => derived().reloads().shown("DNSRecursors"),
         /// Networks whose clients may use the recursors, besides loopback and the private and
         /// link-local ranges. Default: none.
         allowed: Vec<Network> => key("dns_config.recursion_allowed").reloads(),
-        /// Order in which the recursors are asked: `sequential` or `random`. A silent one is asked
-        /// last until it responds again.
+        /// Order in which the recursors are tried: `sequential` or `random`. An unresponsive one is
+        /// tried last until it responds again.
         strategy: Strategy => key_with("dns_config.recursor_strategy", |it| {
             it.parse("a strategy as a string", |text| {
                 text.parse().map_err(|_| format!("{text:?} is neither sequential nor random"))
             })
         })
         .reloads().shown_as("DNSRecursorStrategy", text),
-        /// Longest wait for one recursor, before the next is asked.
+        /// Maximum time to wait for one recursor before trying the next.
         timeout: Duration = Duration::from_secs(2)
             => span("dns_config.recursor_timeout", Duration::from_millis(1)..=Duration::from_secs(60))
                 .reloads().shown_as("DNSRecursorTimeout", time),
-        /// Most answers of recursors in the cache; 0 turns the cache off.
+        /// Maximum number of recursor answers in the cache; 0 disables the cache.
         cache_entries: usize = 8_192
             => integer("dns_config.recursor_cache_entries", 0..=1_000_000).reloads(),
-        /// Longest TTL of a recursor's records, in the cache and in answers.
+        /// Maximum TTL of a recursor's records, in the cache and in answers.
         max_ttl: Duration = Duration::from_secs(3_600)
             => key("dns_config.recursor_max_ttl").reloads(),
-        /// Longest TTL of a recursor's negative answers, in the cache and in answers.
+        /// Maximum TTL of a recursor's negative answers, in the cache and in answers.
         max_negative_ttl: Duration = Duration::from_secs(30)
             => key("dns_config.recursor_max_negative_ttl").reloads(),
     }
 }
 
 impl RecursorOptions {
-    /// Whether `client` may use the recursors. An open resolver would amplify floods (RFC 5358).
+    /// Returns whether `client` may use the recursors. An open resolver would amplify floods
+    /// (RFC 5358).
     #[inline]
     pub(crate) fn allows(&self, client: IpAddr) -> bool {
         let is_private = match client.to_canonical() {
@@ -62,11 +63,11 @@ impl RecursorOptions {
     }
 }
 
-/// The order in which the recursors are asked.
+/// The order in which the recursors are tried.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::Display, strum::EnumString)]
 #[strum(serialize_all = "lowercase")]
 pub enum Strategy {
-    /// As they are configured.
+    /// In the configured order.
     #[default]
     Sequential,
     /// Shuffled for each query.

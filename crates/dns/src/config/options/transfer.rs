@@ -1,4 +1,4 @@
-//! The configuration keys of zone transfer.
+//! The settings of zone transfer.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,27 +8,30 @@ use herald_base::document::{Field, domain, keys, name_servers, parse_tsig_secret
 use herald_types::Network;
 
 keys! {
-    /// The name servers that get a copy of the zone. Transfer is off while there are none.
+    /// The secondary name servers that receive a copy of the zone. Transfer is disabled if there
+    /// are none.
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct TransferOptions {
-        /// Secondary name servers, which may transfer the zone and get a NOTIFY at each change: IP
-        /// addresses, each with an optional port (53). Give all servers the same list. Default: none.
+        /// Secondary name servers, which may transfer the zone and receive a NOTIFY on each change:
+        /// IP addresses, each with an optional port (53). Use the same list on all servers.
+        /// Default: none.
         notify: Vec<SocketAddr> => key_with("dns_config.transfer.notify", name_servers).reloads(),
-        /// Further networks that may transfer the zone, without a NOTIFY. Default: none.
+        /// Additional networks that may transfer the zone, but receive no NOTIFY. Default: none.
         allow: Vec<Network> => key("dns_config.transfer.allow").reloads(),
-        /// Least time between two NOTIFYs from this server to one secondary.
+        /// Minimum time between two NOTIFY messages from this server to one secondary.
         notify_pause: Duration = Duration::from_secs(1)
             => span("dns_config.transfer.notify_pause", Duration::ZERO..=Duration::from_secs(60))
                 .reloads(),
-        /// Most records of one name and type in a transfer. BIND refuses a zone with more than 100,
-        /// unless its `max-records-per-type` allows them.
+        /// Maximum number of records per name and type in a transfer. BIND rejects a zone with more
+        /// than 100, unless its `max-records-per-type` allows them.
         records_max: u16 = 100 => integer("dns_config.transfer.records_max", 1..=1_000).reloads(),
         /// Name of the TSIG key (hmac-sha256) that transfers must be signed with. It also signs
-        /// each NOTIFY. Default: none, and the address alone decides.
+        /// each NOTIFY. Default: none, and access is decided by address alone.
         key_name: Option<String>
             => key_with("dns_config.transfer.key_name", |it| Some(domain(it.filled()?)))
                 .reloads().shown("DNSTransferKeyName"),
-        /// Secret of that key in base64, at least 16 octets; `herald keygen` makes one. Default: none.
+        /// Secret of that key in base64, at least 16 bytes; `herald keygen` generates one. Default:
+        /// none.
         key_secret: Option<Secret>
             => key_with("dns_config.transfer.key_secret", |it| Some(Secret::read(it.filled()?)))
                 .reloads(),
@@ -36,7 +39,7 @@ keys! {
 }
 
 impl TransferOptions {
-    /// Whether any name server may transfer the zone.
+    /// Returns whether any name server may transfer the zone.
     pub fn is_on(&self) -> bool {
         !(self.notify.is_empty() && self.allow.is_empty())
     }
@@ -50,7 +53,7 @@ impl TransferOptions {
     }
 }
 
-/// The secret of a TSIG key. No message and no log shows it.
+/// The secret of a TSIG key. It never appears in messages or logs.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub(crate) Vec<u8>);
 

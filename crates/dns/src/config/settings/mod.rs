@@ -1,6 +1,6 @@
-//! What an operator may choose about answers, checked once and made ready to be copied.
+//! The DNS answer settings, validated once and pre-encoded for copying into answers.
 //!
-//! A reload makes a new [`Settings`] and stores it in the `ArcSwap` that all workers share.
+//! A reload builds a new [`Settings`] and stores it in the `ArcSwap` that all workers share.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -14,19 +14,19 @@ use super::options::{Options, RecursorOptions, SettingsError, TransferOptions};
 use super::ttls::ServiceTtls;
 use crate::wire::name::{NAME_OCTETS_MAX, Name, count_labels, labels, wire_from_text};
 
-/// Longest TTL, in seconds (RFC 2181 §8).
+/// Maximum TTL, in seconds (RFC 2181 §8).
 pub(crate) const TTL_SECONDS_MAX: u64 = 0x7fff_ffff;
-/// Smallest UDP payload that anyone must accept, in octets (RFC 1035 §4.2.1, RFC 6891 §6.2.3).
+/// The UDP payload size that every client must accept (RFC 1035 §4.2.1, RFC 6891 §6.2.3).
 pub(crate) const UDP_OCTETS_MIN: u16 = 512;
-/// Largest reply herald sends in one datagram, in octets.
+/// Maximum size of a UDP reply.
 pub(crate) const UDP_OCTETS_MAX: u16 = 65_000;
-/// Largest reply in one datagram to a client of a foreign network, unless configured, in octets: what
-/// fits common paths without fragments.
+/// Default maximum size of a UDP reply to a client outside the local networks. It avoids
+/// fragmentation on common paths.
 const UDP_OCTETS_FOREIGN: u16 = 1_232;
-/// More answers than this never go to a client that did not say what it can take.
+/// Maximum number of answer records for a UDP client without EDNS.
 const UDP_ANSWERS_MAX: usize = 8;
-/// Longest part that is put before a zone, in octets, less the datacenter: an IPv6 address in
-/// hexadecimal digits and `addr`.
+/// Length of the longest prefix generated before `<datacenter>.<zone>`: an IPv6 address in hex, and
+/// `addr`.
 const ADDRESS_LABELS_OCTETS: usize = 33 + 5;
 
 /// A zone answered from the catalog, or a reverse zone.
@@ -36,8 +36,8 @@ pub struct Zone {
     pub(crate) wire: Box<[u8]>,
     /// Number of labels.
     pub(crate) labels: usize,
-    /// `<datacenter>.<zone>`, which generated names end in. Empty for a reverse zone: no name is
-    /// generated below one.
+    /// `<datacenter>.<zone>`, the suffix of generated names. Empty for a reverse zone, below which
+    /// no names are generated.
     pub(crate) names_end: Box<[u8]>,
 }
 
@@ -64,20 +64,20 @@ impl Zone {
     }
 }
 
-/// Which part of herald a name belongs to, by its longest known suffix.
+/// The zone that a name belongs to, by longest matching suffix.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Home<'a> {
     /// `domain` or `alt_domain`.
     Catalog(&'a Zone),
-    /// Below `arpa.`; the zone is the apex that owns the SOA.
+    /// Below `arpa.`. The zone is the apex that owns the SOA.
     Reverse(&'a Zone),
-    /// A zone of the slow path.
+    /// A static zone, which the slow path serves.
     Slow,
-    /// None of them.
+    /// None of herald's zones.
     Outside,
 }
 
-/// Checked choices, ready for use. See [`Options`] for what each means.
+/// Validated settings, ready for use. See [`Options`] for their meaning.
 #[derive(Clone, Debug)]
 #[expect(
     clippy::struct_excessive_bools,
@@ -93,27 +93,27 @@ pub struct Settings {
     /// All names above a catalog zone or a static zone, in wire format.
     zone_parents: HashSet<Box<[u8]>>,
     pub(crate) datacenter: Datacenter,
-    /// Whether that is another datacenter than this agent's.
+    /// Whether `datacenter` differs from this agent's own.
     pub(crate) is_foreign: bool,
     /// The datacenter's label with its length octet.
     pub(crate) datacenter_label: Box<[u8]>,
-    /// This agent's node, in the form that the catalog looks up.
+    /// This agent's node name, lowercased for catalog lookups.
     pub(crate) node_folded: Box<[u8]>,
     pub(crate) node_ttl: u32,
     pub(crate) service_ttls: ServiceTtls,
     pub(crate) only_passing: bool,
     pub(crate) enable_truncate: bool,
     pub(crate) udp_answer_limit: usize,
-    /// `usize::MAX` where there is no limit.
+    /// `usize::MAX` if there is no limit.
     pub(crate) a_record_limit: usize,
     pub(crate) compress: bool,
     pub(crate) additional_txt: bool,
-    /// Refresh, retry, expire and minimum as they end the RDATA of SOA.
+    /// Refresh, retry, expire and minimum, encoded as the end of the SOA RDATA.
     pub(crate) soa_timers: [[u8; 4]; 4],
     pub(crate) soa_ttl: u32,
     pub(crate) allow_stale: bool,
     pub(crate) max_stale: Duration,
-    /// Largest datagram to any client, and to one of a foreign network.
+    /// Maximum UDP size for clients in the local networks, and for all others.
     udp_response_max: (u16, u16),
     own_networks: Vec<Network>,
     pub(crate) edns_size: u16,
@@ -123,10 +123,10 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Checks options.
+    /// Validates `options`.
     ///
     /// # Errors
-    /// The first option that is out of its range.
+    /// [`SettingsError`] for the first invalid option.
     pub fn new(options: Options) -> Result<Self, SettingsError> {
         let datacenter_label = label(options.datacenter.as_str());
         let catalog_zones = catalog_zones(&options, &datacenter_label)?;
@@ -192,7 +192,8 @@ impl Settings {
         })
     }
 
-    /// Gives the same choices for the names of another datacenter; `None` if those would be too long.
+    /// Returns these settings adapted to a remote datacenter, or `None` if its generated names
+    /// would be too long.
     pub(crate) fn of_datacenter(&self, datacenter: &Datacenter) -> Option<Self> {
         let datacenter_label = label(datacenter.as_str());
         let zone = |zone: &Zone| {
@@ -208,7 +209,7 @@ impl Settings {
         })
     }
 
-    /// Finds the zone that has the name of `zone`, which is one of other settings.
+    /// Returns the zone with the same name as `zone`, which belongs to other settings.
     pub(crate) fn same_zone(&self, zone: &Zone) -> &Zone {
         match &*self.catalog_zones {
             [_, alternative] if alternative.wire == zone.wire => alternative,
@@ -216,24 +217,24 @@ impl Settings {
         }
     }
 
-    /// Whether recursors answer outside names and unknown reverse names.
+    /// Returns whether recursors are configured for external names and unknown reverse names.
     pub(crate) fn has_recursors(&self) -> bool {
         !self.recursors.addresses.is_empty()
     }
 
-    /// Whether there are recursors, and `client` may use them.
+    /// Returns whether there are recursors and `client` may use them.
     #[inline]
     pub(crate) fn recurses_for(&self, client: IpAddr) -> bool {
         self.has_recursors() && self.recursors.allows(client)
     }
 
-    /// Octets of the largest datagram to `client`, which takes `accepted`: 512 where it has said
-    /// nothing.
+    /// Returns the maximum UDP reply size for `client`, which advertised `accepted`. Without EDNS
+    /// it is 512.
     pub(crate) fn datagram_max(&self, client: IpAddr, accepted: Option<u16>) -> u16 {
         // RFC 6891 §6.2.3: "Values lower than 512 MUST be treated as equal to 512."
         let accepted = accepted.map_or(UDP_OCTETS_MIN, |octets| octets.max(UDP_OCTETS_MIN));
         let (most, foreign) = self.udp_response_max;
-        // Most clients take no more than every client gets, so that their address does not matter.
+        // Most clients accept no more than the external limit, which saves the network check.
         if accepted <= foreign || !self.is_near(client) {
             accepted.min(foreign)
         } else {
@@ -246,7 +247,7 @@ impl Settings {
         client.to_canonical().is_loopback() || networks.any(|network| network.contains(client))
     }
 
-    /// The part of herald that `name` belongs to: the longest suffix decides.
+    /// Returns the zone that `name` belongs to. The longest suffix wins.
     pub(crate) fn home(&self, name: &Name) -> Home<'_> {
         let catalog = self
             .catalog_zones
@@ -266,8 +267,8 @@ impl Settings {
         longer.map_or(home, |_| Home::Slow)
     }
 
-    /// Whether a zone of the slow path with more than `depth` labels covers `name`; outside all
-    /// other zones, the root counts too.
+    /// Returns whether a static zone with more than `depth` labels covers `name`. For a name
+    /// outside all other zones, a static root zone counts too.
     fn in_slow_zone(&self, name: &Name, depth: usize, home: &Home<'_>) -> bool {
         let least = match home {
             Home::Outside => 0,
@@ -280,20 +281,21 @@ impl Settings {
         })
     }
 
-    /// `domain` and `alt_domain` in wire format.
+    /// Returns `domain` and `alt_domain` in wire format.
     pub(crate) fn catalog_zones(&self) -> impl Iterator<Item = &[u8]> {
         self.catalog_zones.iter().map(|zone| &*zone.wire)
     }
 
-    /// `domain`.
+    /// Returns the zone of `domain`.
     pub fn primary(&self) -> &Zone {
         self.catalog_zones
             .first()
             .expect("`catalog_zones` puts `domain` first")
     }
 
-    /// Whether the labels of `name` before `zone_label` end in one of the catalog's zones again, as
-    /// in `web.service.consul.consul`: what a resolver with a search list asks, never a name here.
+    /// Returns whether the labels of `name` before `zone_label` end in a catalog zone again, as in
+    /// `web.service.consul.consul`. Resolvers with a search list send such names, and they never
+    /// exist.
     pub(crate) fn is_doubled(&self, name: &Name, zone_label: usize) -> bool {
         self.catalog_zones.iter().any(|zone| {
             zone_label.checked_sub(zone.labels).is_some_and(|first| {
@@ -306,17 +308,18 @@ impl Settings {
         })
     }
 
-    /// Whether one of the agent's zones lies below `name`, which therefore exists (RFC 8020).
+    /// Returns whether one of the agent's zones is below `name`, which therefore exists (RFC 8020).
     pub(crate) fn is_above_zone(&self, name: &Name) -> bool {
         self.zone_parents.contains(name.suffix(0))
     }
 
-    /// Gives the choices that shape a transferred zone; `None` while transfer is off.
+    /// Returns the settings that determine the transferred zone's content, or `None` if transfer is
+    /// disabled.
     pub fn transferred(&self) -> Option<&Arc<zone::Settings>> {
         self.transferred.as_ref()
     }
 
-    /// The longest zone of the slow path that `name` is in, as its first label.
+    /// Returns the label of `name` at which its longest matching static zone starts.
     pub(crate) fn slow_zone_label(&self, name: &Name) -> Option<usize> {
         let mut labels = 0..=name.labels();
         labels.find(|label| self.slow_zones.contains(name.suffix(*label)))
@@ -331,7 +334,7 @@ fn parents(wire: &[u8]) -> impl Iterator<Item = Box<[u8]>> {
     })
 }
 
-/// A datacenter's label with its length octet.
+/// Encodes a datacenter name as a label with its length byte.
 fn label(text: &str) -> Box<[u8]> {
     let length = u8::try_from(text.len()).expect("a datacenter has at most 63 octets");
     let mut wire = vec![length];
@@ -394,9 +397,9 @@ fn slow_zones(texts: &[String]) -> Result<HashSet<Box<[u8]>>, SettingsError> {
     texts.iter().map(wire).collect()
 }
 
-/// Validates the times and limits that this agent's answers share with a transferred zone.
+/// Validates the durations and limits that this agent's answers share with a transferred zone.
 fn zone_settings(options: &Options) -> Result<zone::Settings, SettingsError> {
-    // Secondaries are to catch up soon after a lost NOTIFY, and to outlast a long outage.
+    // Secondaries should catch up soon after a lost NOTIFY, and survive a long outage.
     let [refresh, retry, expire] = if options.transfer.is_on() {
         [10, 5, 28 * 86_400]
     } else {

@@ -1,4 +1,4 @@
-//! The datagrams a worker has in its hands: each in a slot of its own, answered in place.
+//! A worker's batch of datagrams. Each has its own slot and is answered in place.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,58 +8,58 @@ use memmap2::MmapMut;
 
 use crate::server::socket::Local;
 
-/// Datagrams moved by one system call.
+/// Maximum number of datagrams per system call.
 pub(crate) const SLOTS: usize = 32;
 
-/// The longest datagram, query or answer.
+/// Maximum size of a datagram, query or answer.
 pub(crate) const OCTETS_MAX: usize = 65_535;
 
-/// Distance between slots: a few cache lines more than a power of two, or the heads of all slots
-/// would compete for the same cache sets.
+/// Distance between slots. It is a few cache lines more than a power of two, so that the starts of
+/// the slots do not compete for the same cache sets.
 const STRIDE: usize = 65_536 + 3 * 64;
 
 /// Whether to wait for the first datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Wait {
-    /// Until one arrives, at most [`crate::server::socket::WAIT_MAX`].
+    /// Block until one arrives, for at most [`super::socket::WAIT_MAX`].
     First,
-    /// Take what is there.
+    /// Do not block.
     No,
 }
 
-/// Moves batches through one socket.
+/// Sends and receives batches on one socket.
 pub(crate) trait Link {
-    /// Fills `batch` with the datagrams that wait, oldest first.
+    /// Fills `batch` with the queued datagrams, oldest first.
     ///
     /// # Errors
-    /// `WouldBlock`, also spelled `TimedOut`: none came. Others: the batch is empty.
+    /// `WouldBlock` or `TimedOut` if nothing arrived. After any error the batch is empty.
     fn receive(&mut self, batch: &mut Batch, wait: Wait) -> io::Result<()>;
 
-    /// Sends every reply of `batch` and says how many were refused by the system; their
-    /// [`Slot::reply`] becomes 0.
+    /// Sends every reply in `batch` and returns how many the kernel rejected. Their [`Slot::reply`]
+    /// is set to 0.
     fn send(&mut self, batch: &mut Batch) -> u64;
 }
 
 /// One datagram: the query, later its answer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Slot {
-    /// Octets of the query.
+    /// Length of the query.
     pub(crate) length: usize,
-    /// Octets of the answer; 0 is none.
+    /// Length of the answer, or 0 if there is none.
     pub(crate) reply: usize,
     /// The client's address.
     pub(crate) source: SocketAddr,
-    /// The address that was asked, on a wildcard socket.
+    /// The destination address of the query, on a wildcard socket.
     pub(crate) local: Option<Local>,
     /// When the kernel received it, since the epoch.
     pub(crate) received: Duration,
 }
 
-/// Slots with their octets. The memory of long datagrams is reserved and, untouched, costs
-/// nothing.
+/// The slots and their buffers. Memory for large datagrams is reserved, but costs nothing until it
+/// is touched.
 #[derive(Debug)]
 pub(crate) struct Batch {
-    /// Mapped, not allocated: the allocator may clear, and so touch, all 2 MiB.
+    /// Mapped rather than allocated, because the allocator might zero, and so touch, all 2 MiB.
     octets: MmapMut,
     slots: [Slot; SLOTS],
     filled: usize,
@@ -76,10 +76,11 @@ impl Slot {
 }
 
 impl Batch {
-    /// An empty batch.
+    /// Creates an empty batch.
     pub(crate) fn new() -> Self {
         let octets = MmapMut::map_anon(SLOTS * STRIDE).expect("memory for a batch is available");
-        // One huge page would make all of it resident. A kernel without them refuses the advice.
+        // One huge page would make the whole mapping resident. Kernels without huge pages reject
+        // the advice.
         #[cfg(target_os = "linux")]
         drop(octets.advise(memmap2::Advice::NoHugePage));
         Self {
@@ -89,39 +90,39 @@ impl Batch {
         }
     }
 
-    /// Forgets all datagrams.
+    /// Discards all datagrams.
     pub(crate) fn clear(&mut self) {
         self.filled = 0;
     }
 
-    /// Says that the first `filled` slots hold datagrams.
+    /// Marks the first `filled` slots as holding datagrams.
     pub(crate) fn set_filled(&mut self, filled: usize) {
         self.filled = filled.min(SLOTS);
     }
 
-    /// The filled slots.
+    /// Returns the filled slots.
     pub(crate) fn slots(&self) -> &[Slot] {
         self.slots.get(..self.filled).unwrap_or_default()
     }
 
-    /// The filled slots.
+    /// Returns the filled slots, mutably.
     pub(crate) fn slots_mut(&mut self) -> &mut [Slot] {
         self.slots.get_mut(..self.filled).unwrap_or_default()
     }
 
-    /// The filled slots with their buffers, each [`OCTETS_MAX`] long.
+    /// Iterates mutably over the filled slots and their buffers, each [`OCTETS_MAX`] long.
     pub(crate) fn each_mut(&mut self) -> impl Iterator<Item = (&mut Slot, &mut [u8])> {
         let buffers = self.octets.chunks_exact_mut(STRIDE).map(cut_mut);
         self.slots.iter_mut().take(self.filled).zip(buffers)
     }
 
-    /// The filled slots with their buffers.
+    /// Iterates over the filled slots and their buffers.
     pub(crate) fn each(&self) -> impl Iterator<Item = (&Slot, &[u8])> {
         let buffers = self.octets.chunks_exact(STRIDE).map(cut);
         self.slots.iter().take(self.filled).zip(buffers)
     }
 
-    /// Every slot and every buffer, for a receive to fill.
+    /// Returns all slots and buffers, for a receive to fill.
     pub(crate) fn parts_mut(&mut self) -> (&mut [Slot; SLOTS], impl Iterator<Item = &mut [u8]>) {
         (
             &mut self.slots,

@@ -1,7 +1,7 @@
-//! Moves batches with one system call each: `recvmmsg` and `sendmmsg` (Linux).
+//! Sends and receives each batch with one system call: `recvmmsg` and `sendmmsg` (Linux).
 //!
-//! **Invariant**: after its construction nothing here allocates, except where the kernel sends
-//! other control messages than it did before, which no known kernel does.
+//! **Invariant**: nothing here allocates after construction, unless the kernel changes which
+//! control messages it sends, which no known kernel does.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,7 +21,7 @@ use super::batch::{Batch, Link, SLOTS, Slot, Wait};
 use crate::server::socket::system::PacketInfo;
 use crate::server::socket::{Datagrams, Local};
 
-/// One socket with the headers that its system calls need.
+/// A socket with the message headers that its system calls need.
 #[derive(Debug)]
 pub(crate) enum BatchSocket {
     /// An IPv4 socket.
@@ -30,23 +30,23 @@ pub(crate) enum BatchSocket {
     V6(Headers<SockaddrIn6>),
 }
 
-/// The headers, for socket addresses no longer than the family's: they are copied a few times for
-/// each datagram.
+/// Message headers sized for one address family, because addresses are copied several times per
+/// datagram.
 #[derive(Debug)]
 pub(crate) struct Headers<A> {
     socket: Arc<Datagrams>,
-    // One set for each direction: sending leaves pointers in the headers that receiving would
-    // write through.
+    // One set per direction: sending leaves pointers in the headers that receiving would write
+    // through.
     incoming: MultiHeaders<A>,
     outgoing: MultiHeaders<A>,
 }
 
 /// A socket address of one family.
 pub(crate) trait Family: SockaddrLike + Copy {
-    /// From the general form, if the family is this.
+    /// Converts `address`, or returns `None` if it belongs to the other family.
     fn of(address: SocketAddr) -> Option<Self>;
 
-    /// The general form.
+    /// Converts to a `SocketAddr`.
     fn general(self) -> SocketAddr;
 }
 
@@ -77,7 +77,7 @@ impl Family for SockaddrIn6 {
 }
 
 impl BatchSocket {
-    /// Headers for `socket`.
+    /// Allocates the headers for `socket`.
     pub(crate) fn new(socket: Arc<Datagrams>) -> Self {
         if socket.is_ipv6() {
             Self::V6(Headers::new(socket))
@@ -119,8 +119,8 @@ impl<A: Family> Headers<A> {
         }
     }
 
-    /// Sends the replies of `batch` that leave from `local`, from slot `from` on; the slots that
-    /// were tried, and how many of them went out.
+    /// Sends the replies whose source address is `local`, starting at slot `from`. Returns the
+    /// slots that were attempted and how many of them were sent.
     fn send_some(&mut self, batch: &Batch, from: usize, local: Option<Local>) -> (Group, usize) {
         let mut group = Group {
             slots: [0; SLOTS],
@@ -172,7 +172,8 @@ impl<A: Family> Headers<A> {
         }
         batch.set_filled(filled);
         if !complete {
-            // The kernel shortens the room for control messages to what the last ones took.
+            // The kernel shrinks each control buffer length to what the last message used, so reset
+            // them.
             self.incoming = incoming(&self.socket);
         }
         Ok(())
@@ -185,8 +186,8 @@ impl<A: Family> Headers<A> {
         for (pending, slot) in pending.iter_mut().zip(batch.slots()) {
             *pending = slot.reply > 0;
         }
-        // Control messages are shared by a call, so there is one for each local address: in
-        // practice, one.
+        // All datagrams of a call share its control messages, so each local address needs its own
+        // call. In practice there is only one.
         while let Some((first, local)) = next(batch, &pending, from) {
             from = first;
             let (group, sent) = self.send_some(batch, first, local);
@@ -198,7 +199,7 @@ impl<A: Family> Headers<A> {
                     continue;
                 };
                 *pending = false;
-                // The call stops at the first datagram that the system refuses.
+                // The call stops at the first datagram that the kernel rejects.
                 if order == sent {
                     slot.reply = 0;
                     refused += 1;
@@ -209,13 +210,13 @@ impl<A: Family> Headers<A> {
     }
 }
 
-/// The slots of one `sendmmsg`.
+/// The slots sent by one `sendmmsg` call.
 struct Group {
     slots: [usize; SLOTS],
     length: usize,
 }
 
-/// The first slot from `from` on that is still to be sent.
+/// Returns the first unsent slot at or after `from`, with its local address.
 fn next(batch: &Batch, pending: &[bool; SLOTS], from: usize) -> Option<(usize, Option<Local>)> {
     let slots = batch.slots().iter().zip(pending).enumerate().skip(from);
     let mut waiting = slots.filter(|(_, (_, pending))| **pending);
@@ -231,10 +232,10 @@ fn incoming<A: Family>(socket: &Datagrams) -> MultiHeaders<A> {
     MultiHeaders::preallocate(SLOTS, Some(space))
 }
 
-/// Notes what came with a datagram; whether its control messages were complete.
+/// Stores a datagram's metadata in `slot`. Returns whether its control messages were complete.
 fn fill<A: Family>(slot: &mut Slot, message: &RecvMsg<'_, '_, A>, wildcard: bool) -> bool {
     let source = message.address.map(A::general);
-    // A datagram without a source cannot be answered: it is made empty, and so dropped.
+    // A datagram without a source cannot be answered. A length of 0 gets it dropped.
     slot.length = if source.is_some() { message.bytes } else { 0 };
     slot.source = source.unwrap_or(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0));
     slot.reply = 0;
@@ -244,7 +245,8 @@ fn fill<A: Family>(slot: &mut Slot, message: &RecvMsg<'_, '_, A>, wildcard: bool
         match control {
             ControlMessageOwned::ScmTimestampns(stamp) => slot.received = stamp.into(),
             ControlMessageOwned::Ipv4PacketInfo(info) => {
-                // What was queued before the socket was prepared says only where it went.
+                // A datagram queued before the socket options were set carries only its destination
+                // address.
                 let local = match info.ipi_spec_dst.s_addr {
                     0 => info.ipi_addr,
                     _ => info.ipi_spec_dst,

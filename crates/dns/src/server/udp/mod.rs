@@ -1,11 +1,12 @@
-//! The UDP workers: each a thread that receives a batch, has its queries answered in place, and
-//! sends the answers.
+//! The UDP workers. Each is a thread that receives a batch, answers its queries in place and sends
+//! the answers.
 //!
-//! Owns the order of a query's life and what is shed; how datagrams move is `batched` or `plain`,
-//! how long they may have waited is `queue`, what the answer is comes from the [`Handler`].
+//! This module drives each query and applies load shedding. `mmsg` or `portable` moves the
+//! datagrams, `load_shed` decides how long they may wait, and the [`Handler`] produces the answers.
 //!
-//! **Invariants**: in the steady state a query costs no allocation, no lock and no wait but the
-//! one for datagrams. A query is shed only while a queue stands; one that is late alone is answered.
+//! **Invariants**: in the steady state a query involves no allocation and no lock, and the worker
+//! blocks only to wait for datagrams. Queries are shed only while the queue is standing; an
+//! isolated late query is answered.
 
 pub(crate) mod batch;
 #[cfg(target_os = "linux")]
@@ -33,46 +34,46 @@ use super::socket::{Datagrams, WAIT_MAX};
 use crate::handler::{Handler, Handlers, ReceivedQuery, Reply, Transport};
 use crate::wire::question::HEADER_OCTETS;
 
-/// Batches read from one socket before the others have their turn, and before the stop signal is
-/// looked at.
+/// Maximum number of batches read from one socket before serving the others and checking the stop
+/// signal.
 const TURN: usize = 16;
 
-/// Longest plausible wait: a query that seems older was stamped before the clock was set.
+/// Longest plausible wait. A query that seems older was stamped before a clock change.
 const WAIT_BELIEVED: Duration = Duration::from_secs(600);
 
 /// A UDP worker before its thread starts.
 pub(crate) struct Worker<H> {
-    /// Its place among the workers.
+    /// Its index among the workers.
     pub(crate) number: usize,
-    /// Makes what answers its queries.
+    /// Creates its handler.
     pub(crate) handlers: Handlers<H>,
-    /// One for each address.
+    /// One socket per address.
     pub(crate) sockets: Vec<Arc<Datagrams>>,
-    /// Takes what memory cannot answer.
+    /// Takes the queries that memory cannot answer.
     pub(crate) slow: Slow,
-    /// Where it counts.
+    /// The engine's metrics.
     pub(crate) counters: Arc<Counters>,
-    /// Set once it shall end.
+    /// Set when the worker should stop.
     pub(crate) stop: Arc<AtomicBool>,
 }
 
-/// One socket as a worker sees it.
+/// A socket with the worker's I/O and load shedding state for it.
 struct Lane<L> {
     socket: Arc<Datagrams>,
     link: L,
     queue: Queue,
 }
 
-/// How far a batch has come.
+/// Progress through a batch, which survives a handler panic.
 #[derive(Default)]
 struct Progress {
-    /// Slots that were looked at.
+    /// Number of slots processed.
     done: usize,
-    /// Those of them that had waited too long.
+    /// How many of them were shed.
     shed: u64,
 }
 
-/// A worker at work.
+/// The state of a running worker.
 struct Desk<'a, H> {
     handlers: Handlers<H>,
     handler: H,
@@ -81,9 +82,9 @@ struct Desk<'a, H> {
 }
 
 impl<H: Handler> Worker<H> {
-    /// Answers until it is stopped, then what is queued, for at most [`WAIT_MAX`].
+    /// Answers queries until stopped, then drains the queued ones for at most [`WAIT_MAX`].
     pub(crate) fn run(self, config: &Config) {
-        // Only Linux has a priority for each thread.
+        // Only Linux has per-thread priorities.
         #[cfg(target_os = "linux")]
         if let Err(error) = rustix::process::nice(-i32::from(config.worker_priority)) {
             tracing::debug!(%error, "cannot raise the priority of a DNS worker");
@@ -131,7 +132,7 @@ impl<H: Handler> Worker<H> {
                 idle &= desk.turn(lane, &mut batch, first) == 0;
             }
             if idle && first == Wait::No {
-                // An error is a wait that was cut short.
+                // An error only means that the wait ended early.
                 let _ = poll(&mut ready, limit);
             }
         }
@@ -140,14 +141,14 @@ impl<H: Handler> Worker<H> {
 }
 
 impl<H: Handler> Desk<'_, H> {
-    /// Serves one socket until it is empty or its turn is over; the batches that it had.
+    /// Serves one socket until it is empty or has had its share, and returns the number of batches.
     fn turn<L: Link>(&mut self, lane: &mut Lane<L>, batch: &mut Batch, first: Wait) -> usize {
         for done in 0..TURN {
             match lane.link.receive(batch, first) {
                 Ok(()) => self.serve(lane, batch),
                 Err(error) if is_empty(&error) => return done,
                 Err(error) => {
-                    // No error is known that a bound UDP socket does not recover from.
+                    // A bound UDP socket recovers from every known error, so back off and retry.
                     tracing::warn!(%error, "cannot receive DNS queries");
                     std::thread::sleep(WAIT_MAX);
                     return done;
@@ -168,7 +169,7 @@ impl<H: Handler> Desk<'_, H> {
         }
     }
 
-    /// Takes one batch from receive to send.
+    /// Answers a received batch and sends the replies.
     fn serve<L: Link>(&mut self, lane: &mut Lane<L>, batch: &mut Batch) {
         let now = clock::since_epoch();
         forgive(batch, now);
@@ -192,10 +193,10 @@ impl<H: Handler> Desk<'_, H> {
         }
     }
 
-    /// Answers what was received since `earliest`; how many were not.
+    /// Answers the queries received since `earliest`, and returns how many older ones were shed.
     ///
-    /// A handler that panics costs the one query that it had in hand: the rest of the batch goes to
-    /// a new one, since the old one's state may be broken.
+    /// A handler panic loses only the current query. The rest of the batch goes to a new handler,
+    /// because the old one's state may be corrupt.
     fn answer_batch(
         &mut self,
         socket: &Arc<Datagrams>,
@@ -226,6 +227,7 @@ impl<H: Handler> Desk<'_, H> {
         progress: &mut Progress,
     ) {
         for (slot, buffer) in batch.each_mut().skip(progress.done) {
+            // Advance first, so that a query that panics is not retried.
             progress.done += 1;
             if slot.received < earliest {
                 progress.shed += 1;
@@ -237,7 +239,7 @@ impl<H: Handler> Desk<'_, H> {
         }
     }
 
-    /// Answers one query; the octets to send, or 0.
+    /// Answers one query, and returns the number of bytes to send, or 0.
     fn answer(&mut self, socket: &Arc<Datagrams>, slot: &Slot, buffer: &mut [u8]) -> usize {
         let received = ReceivedQuery {
             length: slot.length,
@@ -261,7 +263,7 @@ impl<H: Handler> Desk<'_, H> {
     }
 }
 
-/// Takes queries whose stamps cannot be true for new ones. One look where there are none.
+/// Resets implausible timestamps to `now`. Costs a single check in the normal case.
 fn forgive(batch: &mut Batch, now: Duration) {
     let is_false = |slot: &Slot| now.saturating_sub(slot.received) > WAIT_BELIEVED;
     if batch.slots().first().is_some_and(is_false) {

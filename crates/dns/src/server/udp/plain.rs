@@ -1,7 +1,7 @@
-//! Moves one datagram at a time, for systems without batched calls.
+//! Sends and receives one datagram at a time, for systems without batched calls.
 //!
-//! Such a socket has no receive time stamps: a query counts as received when it is read, so none is
-//! ever shed. On a wildcard address replies leave from the address that the route gives.
+//! There are no kernel receive timestamps here: a query counts as received when it is read, so none
+//! is ever shed. On a wildcard address, the routing table picks the source address of replies.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use herald_base::clock;
 use super::batch::{Batch, Link, Wait};
 use crate::server::socket::Datagrams;
 
-/// One socket.
+/// A socket driven with portable system calls.
 #[derive(Debug)]
 pub(crate) struct Plain {
     socket: Arc<Datagrams>,
@@ -19,7 +19,7 @@ pub(crate) struct Plain {
 }
 
 impl Plain {
-    /// Takes `socket` in blocking mode.
+    /// Wraps `socket`, which must be in blocking mode.
     pub(crate) fn new(socket: Arc<Datagrams>) -> Self {
         Self {
             socket,

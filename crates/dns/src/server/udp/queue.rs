@@ -1,27 +1,26 @@
-//! Decides which queries are shed: keeps the answered ones fresh when more arrive than can be
-//! answered.
+//! Load shedding: decides which queries to drop under overload, so that the rest are answered
+//! promptly.
 //!
-//! A queue absorbs bursts, and it makes every query late once it is never empty. A late query alone
-//! says nothing of that: this process may have waited for a core while the query waited for it. The
-//! client still waits, so it is answered. The queue *stands* when for a whole deadline's time it was
-//! never empty and the shortest wait was above the target. From then on queries older than the
-//! target are shed, and the kernel's queue is cut to what can be answered in half that time, since
-//! a query that the kernel refuses costs this thread nothing, and one that it queues costs a
-//! receive. Once the queue is found empty nothing is shed any more, and the cut is undone step by
-//! step.
+//! A queue absorbs bursts, but one that never empties delays every query. A single late query does
+//! not prove overload, because the process may just have been waiting for a CPU. Its client is
+//! still waiting, so it is answered. The queue is *standing* if, for a whole deadline, it was never
+//! empty and the shortest wait exceeded the target. From then on, queries older than the target are
+//! shed, and the kernel's receive buffer is shrunk to what can be answered in half the target: a
+//! query that the kernel drops costs this thread nothing, while a queued one costs a receive. Once
+//! the queue is seen empty, shedding stops and the buffer grows back step by step.
 //!
-//! Pure: time comes in with each batch. The clock is the wall clock, the only one that the kernel
-//! stamps datagrams with; where it jumps, the worst is one wrong window.
+//! This module is pure: the time is passed in with each batch. It is wall-clock time, the only kind
+//! that the kernel stamps datagrams with. A clock jump costs at most one wrong window.
 
 use std::time::Duration;
 
-/// The smallest queue worth having, in octets as the kernel counts: some 300 small queries.
+/// Minimum size of the receive buffer, as the kernel accounts for it: about 300 small queries.
 const OCTETS_MIN: usize = 128 * 1024;
 
-/// Windows of a cut queue for each deadline.
+/// Measurement windows per deadline while the buffer is shrunk.
 const WINDOWS: u32 = 4;
 
-/// The state of one socket's queue.
+/// The load shedding state of one socket.
 #[derive(Debug)]
 pub(crate) struct Queue {
     deadline: Duration,
@@ -42,22 +41,22 @@ struct Window {
     batches: u32,
     sum: Duration,
     least: Duration,
-    /// Whether a batch left nothing behind.
+    /// Whether a batch emptied the queue.
     emptied: bool,
 }
 
 /// The decision about one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
-    /// Queries that have waited longer are shed; without it, none.
+    /// Queries that have waited longer than this are shed. With `None`, none are.
     pub(crate) wait_max: Option<Duration>,
-    /// The size that the kernel's queue shall have from now on, if it changes.
+    /// The new size of the kernel's receive buffer, if it changes.
     pub(crate) resize: Option<usize>,
 }
 
 impl Queue {
-    /// A queue of `octets_max` octets that may stand for `deadline`; from then on no query waits
-    /// longer than `target`.
+    /// Creates a shedder for a buffer of `max_bytes`. Once the queue has been standing for
+    /// `deadline`, no query waits longer than `target`.
     pub(crate) fn new(deadline: Duration, target: Duration, octets_max: usize) -> Self {
         Self {
             deadline,
@@ -70,22 +69,22 @@ impl Queue {
         }
     }
 
-    /// Takes note of a batch read at `now` (time since the epoch) whose oldest query has waited
-    /// `wait`.
+    /// Records a batch read at `now` (time since the epoch) whose oldest query waited `wait`, and
+    /// decides what to shed.
     pub(crate) fn observe(&mut self, now: Duration, wait: Duration) -> Verdict {
         let resize = self.turn(now).filter(|octets| *octets != self.octets);
         if let Some(octets) = resize {
             self.octets = octets;
         }
         let received = now.saturating_sub(wait);
-        // Queries come in order: if the oldest came after the last batch was read, that one had
-        // emptied the queue.
+        // Queries arrive in order. If the oldest arrived after the previous batch was read, that
+        // batch emptied the queue.
         if received >= self.read {
             self.stands = false;
             self.window.emptied = true;
         }
         self.read = now;
-        // What was queued before a cut tells nothing about the queue since.
+        // Queries that were queued before the buffer shrank say nothing about its current size.
         if !self.is_cut() || received >= self.window.start {
             self.window.note(wait);
         }
@@ -97,7 +96,7 @@ impl Queue {
         self.octets < self.octets_max
     }
 
-    /// Ends the window if its time is over; the size that follows from it.
+    /// Closes the window if its time is up, and returns the buffer size that follows from it.
     fn turn(&mut self, now: Duration) -> Option<usize> {
         let length = if self.is_cut() {
             self.deadline / WINDOWS
@@ -112,7 +111,7 @@ impl Queue {
         match past {
             None => return None, // the clock was set back
             Some(past) if past > 2 * self.deadline => {
-                // Idle, or stopped: what was seen before tells nothing about the queue now.
+                // The process was idle or stopped, so the old measurements no longer apply.
                 self.stands = false;
                 return Some(self.octets_max);
             }
@@ -127,7 +126,7 @@ impl Queue {
         }
     }
 
-    /// The next size of a cut queue where queries waited `wait` on average.
+    /// Returns the next size of a shrunk buffer in which queries waited `wait` on average.
     fn adjust(&self, wait: Duration) -> usize {
         if wait > self.target * 3 / 4 {
             self.scale(wait)
@@ -138,13 +137,13 @@ impl Queue {
         }
     }
 
-    /// The next size of a queue that is too small, or whole.
+    /// Returns twice the current size, up to the maximum.
     fn grow(&self) -> usize {
         self.octets.saturating_mul(2).min(self.octets_max)
     }
 
-    /// The size at which a query waits half the target, when it waits `wait` at this one: waiting
-    /// time is proportional to the queue.
+    /// Returns the size at which a query would wait half the target, given that it waits `wait`
+    /// now. Waiting time is proportional to the buffer size.
     fn scale(&self, wait: Duration) -> usize {
         let wanted = u128::try_from(self.octets).unwrap_or(u128::MAX) * self.target.as_nanos();
         let octets = wanted / (2 * wait.as_nanos()).max(1);
@@ -183,7 +182,8 @@ mod tests {
         Duration::from_secs(1_000) + Duration::from_millis(millis)
     }
 
-    /// Feeds one batch for each millisecond of `times`; `wait` says how long its oldest waited.
+    /// Feeds one batch per millisecond in `times`. `wait` maps the buffer size to the oldest
+    /// query's wait.
     fn run(
         queue: &mut Queue,
         times: std::ops::Range<u64>,
@@ -201,13 +201,13 @@ mod tests {
         Queue::new(DEADLINE, TARGET, FULL)
     }
 
-    /// A server that answers so slowly that a full queue takes 80 ms.
+    /// Models a server that takes 80 ms to drain a full buffer.
     fn standing(octets: usize) -> Duration {
         let (octets, full) = (u32::try_from(octets).unwrap(), u32::try_from(FULL).unwrap());
         Duration::from_millis(80) * (octets / 4_096) / (full / 4_096)
     }
 
-    /// Answer everything, and leave the queue as it is.
+    /// Answer everything and leave the buffer size unchanged.
     const ALL: Verdict = Verdict {
         wait_max: None,
         resize: None,
@@ -233,7 +233,7 @@ mod tests {
                 ALL
             );
         }
-        // Also where more wait than one batch takes.
+        // The same holds if more queries are waiting than fit in one batch.
         for turn in 100..200 {
             for batch in 0..5 {
                 let waited = Duration::from_millis(90 - 10 * batch);
@@ -276,7 +276,7 @@ mod tests {
     fn a_pause_or_a_set_clock_sheds_and_cuts_nothing() {
         let mut queue = queue();
         run(&mut queue, 0..150, |_| Duration::from_micros(10));
-        // Stopped for half a second: all that is queued is old, and drains.
+        // Stopped for half a second: everything queued is old, but it drains.
         assert_eq!(queue.observe(ms(650), Duration::from_millis(499)), ALL);
         let verdict = run(&mut queue, 651..740, |_| Duration::from_millis(400));
         assert_eq!(verdict, ALL);

@@ -1,4 +1,5 @@
-//! Transfers as a secondary sees them, read back with hickory. `tests/shipping/secondaries` has real ones.
+//! Tests transfers as a secondary sees them, decoded with hickory. The end-to-end tests use real
+//! secondaries.
 
 mod requests;
 
@@ -22,7 +23,7 @@ use crate::tests::world::{World, ask, tagged, tags};
 
 const SECONDARY: &str = "192.0.2.53:53";
 
-/// A server whose zone begins at serial 100.
+/// A server whose zone starts at serial 100.
 struct Server {
     world: World,
     primary: Primary,
@@ -71,7 +72,7 @@ impl Server {
             .collect()
     }
 
-    /// Transfers the whole zone; gives its serial and its other records.
+    /// Transfers the whole zone, and returns its serial and its other records.
     async fn zone(&self) -> (u32, Records) {
         let records = self.transfer(&request(RecordType::AXFR, None)).await;
         let [first, between @ .., last] = &records[..] else {
@@ -246,7 +247,8 @@ async fn each_name_of_the_zone_has_what_herald_itself_answers() {
                 .iter()
                 .any(|it| it.record_type() == RecordType::CNAME);
             assert!(!has_alias || records.len() == 1, "seed {seed}: {records:?}");
-            // herald draws one of several aliases, and follows an alias to a service's own name.
+            // herald picks one of several aliases at random, and follows an alias to a service's
+            // own name.
             let is_own = |it: &&Record| it.data.to_string().contains("web.service");
             let is_odd =
                 name.starts_with(['*', '_']) || ["consul.", "ns.consul."].contains(&&*name);
@@ -274,7 +276,8 @@ async fn each_name_of_the_zone_has_what_herald_itself_answers() {
     assert!(compared > 1_000, "{compared}");
 }
 
-/// Whether an instance of `web` has its own name as its address, which herald answers by the name asked.
+/// Returns whether an instance of `web` has its own name as its address. Its live answer then
+/// depends on the query name.
 fn points_to_itself(world: &World) -> bool {
     let state = world.sources.catalog.state();
     let web = state.catalog.service(&"web".parse().unwrap());

@@ -1,4 +1,4 @@
-//! Requests that are signed, not allowed, or malformed.
+//! Tests signed, unauthorized and malformed requests.
 
 use hickory_proto::rr::TSigner;
 use hickory_proto::rr::rdata::tsig::{TsigAlgorithm, TsigError};

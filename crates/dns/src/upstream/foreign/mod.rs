@@ -1,10 +1,15 @@
-//! The other datacenters as DNS knows them: which there are, and the views of those that are asked for.
+//! The remote datacenters as DNS sees them: which ones exist, and the views of those that are
+//! queried.
 //!
-//! Each datacenter that is followed has a partial catalog of its own, which `api::views` fills. `sites`
-//! has a worker's side of these, and `upkeep` the task that prepares failovers and ends unused views.
+//! Each watched datacenter has its own partial catalog, which `api::views` fills. `remote_state`
+//! holds a worker's state for them. `maintenance` is the task that prefetches failover views and
+//! stops unused ones.
 //!
-//! **Invariant**: at most [`FOLLOWED_MAX`] datacenters are followed, and the views of each are bounded.
-//! **Invariant**: a name of a known datacenter is called missing only after a server there has said so.
+//! **Invariant**: at most [`FOLLOWED_MAX`] datacenters are watched, and the views of each are
+//! bounded.
+//!
+//! **Invariant**: a name in a known datacenter is reported as missing only after a server there has
+//! said so.
 
 mod sites;
 mod upkeep;
@@ -29,36 +34,38 @@ use herald_base::task::Tasks;
 use herald_store::{Reader, open_client};
 use herald_types::{Datacenter, Failover, RequestContext};
 
-/// Most datacenters with views.
+/// Maximum number of watched datacenters.
 const FOLLOWED_MAX: usize = 64;
-/// Most queries that wait for other datacenters: they must leave room in the slow path for local names.
+/// Maximum number of queries waiting for remote datacenters, so that local names still get slow
+/// path capacity.
 const WAITING_MAX: usize = 384;
-/// Of those, queries for one datacenter: a silent one must leave room for the others.
+/// The same limit per datacenter, so that an unresponsive one does not starve the others.
 const WAITING_OF_DATACENTER_MAX: usize = 128;
-/// Time for which a client agent believes its list when a name speaks against it.
+/// How long a client agent trusts its list of datacenters when a query suggests that it is
+/// outdated.
 pub(crate) const LIST_TIME: Duration = Duration::from_secs(1);
 
-/// The other datacenters. Clones share them. By default there are none.
+/// The remote datacenters. Clones share their state. By default there are none.
 #[derive(Clone, Debug, Default)]
 pub struct Datacenters(Arc<Shared>);
 
 #[derive(Debug, SmartDefault)]
 struct Shared {
     list: Arc<ArcSwap<List>>,
-    /// Held while a new list is made.
+    /// Held while a new list is built.
     changing: Mutex<()>,
     link: OnceLock<Link>,
-    /// When a client agent last asked its servers for the list; held while it does.
+    /// When a client agent last fetched the list from its servers. Held during the fetch.
     listed_at: tokio::sync::Mutex<Option<Instant>>,
-    /// Whether they did not answer the last time.
+    /// Whether the last fetch failed.
     listing_failed: AtomicBool,
     #[default(Semaphore::new(WAITING_MAX))]
     places: Semaphore,
-    /// Tells `upkeep` that there may be work.
+    /// Wakes the `maintenance` task when there may be work.
     woken: Notify,
 }
 
-/// The parts of the agent that DNS reaches other datacenters with.
+/// The agent components through which DNS reaches remote datacenters.
 #[derive(Debug)]
 struct Link {
     api: Api,
@@ -68,14 +75,14 @@ struct Link {
     tasks: Tasks,
 }
 
-/// The known datacenters, each with its views if it is followed.
+/// The known datacenters, each with its views if it is watched.
 #[derive(Clone, Debug, Default)]
 struct List {
-    /// `None` until a client agent has asked its servers.
+    /// `None` until a client agent has fetched the list from its servers.
     known: Option<BTreeMap<Datacenter, Option<Arc<Followed>>>>,
 }
 
-/// A datacenter with views.
+/// A remote datacenter whose views are being watched.
 #[derive(Debug)]
 pub(crate) struct Followed {
     pub(crate) datacenter: Datacenter,
@@ -83,14 +90,14 @@ pub(crate) struct Followed {
     pub(crate) freshness: Arc<Freshness>,
     views: Views,
     places: Semaphore,
-    /// Whether a read has failed since a server there last answered.
+    /// Whether a read has failed since a server there last responded.
     is_unreachable: Arc<AtomicBool>,
     wanted_at: ArcSwapOption<Instant>,
     tasks: Tasks,
 }
 
 impl Datacenters {
-    /// Lets DNS ask other datacenters through `api`. `catalog` is that of this datacenter.
+    /// Lets DNS query remote datacenters through `api`. `catalog` is the local datacenter's.
     pub fn link(&self, api: &Api, catalog: Reader, metrics: &Metrics, tasks: &Tasks) {
         self.0.link.get_or_init(|| Link {
             api: api.clone(),
@@ -98,7 +105,7 @@ impl Datacenters {
             failovers: Failovers::start(api, tasks),
             tasks: tasks.clone(),
         });
-        // Weak, since the link holds the API.
+        // Use a weak reference to avoid a cycle, since the backend holds the API.
         let shared = Arc::downgrade(&self.0);
         api.cache_foreign_reads(move |datacenter| {
             let datacenters = shared.upgrade().map(Self);
@@ -120,7 +127,7 @@ impl Datacenters {
         tasks.spawn(upkeep::run(self.clone()));
     }
 
-    /// Sets the datacenters that there are. The views of all others end.
+    /// Sets the list of datacenters, and stops the views of any that are no longer in it.
     pub fn set(&self, datacenters: impl IntoIterator<Item = Datacenter>) {
         let own = self.0.link.get().map(|link| link.api.datacenter());
         let others = datacenters.into_iter().filter(|it| Some(it) != own);
@@ -136,12 +143,13 @@ impl Datacenters {
         });
     }
 
-    /// Whether a datacenter is in the list, by its label.
+    /// Returns whether the datacenter with this label is in the list.
     pub(crate) fn knows(&self, label: &[u8]) -> bool {
         self.0.list.load().find(label).is_some()
     }
 
-    /// Whether the list may lack a datacenter until the servers are asked, as on a client agent.
+    /// Returns whether the list may be incomplete until the servers are asked, as on a client
+    /// agent.
     pub(crate) fn is_partial(&self) -> bool {
         self.0
             .link
@@ -149,12 +157,12 @@ impl Datacenters {
             .is_some_and(|link| !link.catalog.is_whole())
     }
 
-    /// Gives the views of a datacenter by its label, if it is followed.
+    /// Returns the views of the datacenter with this label, if it is watched.
     pub(crate) fn followed(&self, label: &[u8]) -> Option<Arc<Followed>> {
         self.0.list.load().find(label)?.1.clone()
     }
 
-    /// Finds the failover of a service by its name in lower case, also with `_` for each `-`.
+    /// Returns the failover of a service by lowercased name, also trying `_` for each `-`.
     pub(crate) fn failover(&self, service: &[u8]) -> Option<Failover> {
         let (failovers, service) = (&self.0.link.get()?.failovers, str::from_utf8(service).ok()?);
         failovers.of(service).or_else(|| {
@@ -169,8 +177,8 @@ impl Datacenters {
         })
     }
 
-    /// Waits for a client agent's `read` of a local name. After a success it also waits, at most until
-    /// `limit`, to know which names fail over.
+    /// Awaits a client agent's `read` of a local name. On success it also waits, until `deadline`
+    /// at most, for the failover table to load.
     pub(crate) async fn with_failovers<T, E>(
         &self,
         read: impl Future<Output = Result<T, E>>,
@@ -184,7 +192,8 @@ impl Datacenters {
         Ok(result)
     }
 
-    /// Has a client agent ask its servers for the list, unless it has within `age`. Whether it knows it.
+    /// Makes a client agent fetch the list from its servers, unless it did so within `age`. Returns
+    /// whether the list is current.
     pub async fn refresh(&self, age: Duration, limit: Instant) -> bool {
         let refreshed = async {
             let api = &self.0.link.get()?.api;
@@ -207,12 +216,13 @@ impl Datacenters {
         is_listed
     }
 
-    /// Whether the last [`Datacenters::refresh`] failed. `upkeep` then repeats it until it succeeds.
+    /// Returns whether the last [`Datacenters::refresh`] failed. The `maintenance` task then
+    /// retries until it succeeds.
     pub(crate) fn listing_failed(&self) -> bool {
         self.0.listing_failed.load(Ordering::Relaxed) && self.is_partial()
     }
 
-    /// Finds out whether a name exists in a datacenter, as [`Views::want`] does; `None` if that fails.
+    /// Looks up a name in a datacenter, as [`Views::want`] does. Returns `None` on failure.
     pub(crate) async fn want(
         &self,
         datacenter: &Datacenter,
@@ -231,6 +241,7 @@ impl Datacenters {
             answer,
             Ok(Err(WantError::Read(MethodError::NoPathToDatacenter)))
         ) {
+            // The datacenter may no longer exist.
             self.refresh(LIST_TIME, limit).await;
         }
         if matches!(answer, Err(_) | Ok(Err(WantError::Read(_)))) && !fresh {
@@ -239,7 +250,7 @@ impl Datacenters {
         answer.ok()?.ok()
     }
 
-    /// Asks views for a name. One that fails over keeps its view while it is missing.
+    /// Looks up a name in `views`. A name with a failover stays watched even while it is missing.
     pub async fn read(
         &self,
         views: &Views,
@@ -255,7 +266,7 @@ impl Datacenters {
         }
     }
 
-    /// Gives the views of a datacenter for a cached read of the API.
+    /// Returns the views of a datacenter for a cached API read.
     async fn views(&self, datacenter: &Datacenter) -> Option<Views> {
         if self.is_partial() && !self.knows(datacenter.as_str().as_bytes()) {
             self.refresh(LIST_TIME, clock::now() + LIST_TIME).await;
@@ -265,7 +276,8 @@ impl Datacenters {
         Some(followed.views.clone())
     }
 
-    /// Gives the views of a known datacenter, and starts them if it has none. Not for a worker.
+    /// Returns the views of a known datacenter, starting them if necessary. Must not be called on a
+    /// worker.
     fn follow(&self, datacenter: &Datacenter) -> Option<Arc<Followed>> {
         let (link, label) = (self.0.link.get()?, datacenter.as_str().as_bytes());
         if let Some(followed) = self.followed(label) {
@@ -282,7 +294,8 @@ impl Datacenters {
         self.followed(label)
     }
 
-    /// Publishes a changed list. An equal one is not published: workers would drop their caches.
+    /// Updates the list and publishes it. An unchanged list is not published, because workers would
+    /// drop their caches.
     fn change(&self, change: impl FnOnce(&mut List)) {
         let _changing = self
             .0
@@ -309,7 +322,7 @@ impl List {
         self.known.iter().flat_map(BTreeMap::values).flatten()
     }
 
-    /// Lists each datacenter, and whether it is followed.
+    /// Lists each datacenter, and whether it is watched.
     fn outline(&self) -> Option<Vec<(&Datacenter, bool)>> {
         Some(
             self.known
@@ -324,7 +337,7 @@ impl List {
 impl Followed {
     fn start(datacenter: &Datacenter, link: &Link) -> Option<Self> {
         let ((writer, catalog), tasks) = (open_client(), link.tasks.part());
-        // An empty partial catalog claims nothing, so it needs no first state.
+        // An empty partial catalog asserts nothing, so it needs no initial state.
         let freshness = Arc::new(Freshness::fresh());
         freshness.heard(Duration::ZERO);
         let is_unreachable = Arc::<AtomicBool>::default();
@@ -348,7 +361,7 @@ impl Followed {
         })
     }
 
-    /// Whether a read has failed since a server there last answered.
+    /// Returns whether a read has failed since a server there last responded.
     pub(crate) fn is_unreachable(&self) -> bool {
         self.is_unreachable.load(Ordering::Relaxed)
     }

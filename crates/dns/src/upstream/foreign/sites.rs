@@ -1,4 +1,5 @@
-//! A worker's side of the other datacenters: for each, the same means as for its own.
+//! A worker's state for remote datacenters: for each, the same settings and caches as for the local
+//! one.
 
 use std::sync::Arc;
 
@@ -9,18 +10,18 @@ use super::{Datacenters, Followed, List};
 use crate::answer::tools::Tools;
 use crate::config::settings::Settings;
 
-/// The followed datacenters that a worker has met.
+/// A worker's cache of the watched datacenters that it has answered for.
 #[derive(Debug)]
 pub(crate) struct Sites {
     pub(crate) datacenters: Datacenters,
     newest: Cache<Arc<ArcSwap<List>>, Arc<List>>,
-    /// The list that `met` was made from.
+    /// The list that `cached` was built from.
     list: Arc<List>,
     met: Vec<Site>,
     unencodable: Counter,
 }
 
-/// The means to answer as an agent of another datacenter would.
+/// The state needed to answer as an agent of another datacenter would.
 #[derive(Debug)]
 pub(crate) struct Site {
     pub(crate) followed: Arc<Followed>,
@@ -28,13 +29,13 @@ pub(crate) struct Site {
     pub(crate) tools: Tools,
 }
 
-/// What a worker knows of a datacenter.
+/// The result of looking up a datacenter on a worker.
 pub(crate) enum Lookup<'a> {
     Site(&'a mut Site),
-    /// It is known, and has no views.
+    /// The datacenter is known, but has no views.
     Unfollowed,
     Unknown,
-    /// This client agent has not asked its servers for the datacenters yet.
+    /// This client agent has not fetched the list of datacenters yet.
     Unlisted,
 }
 
@@ -49,12 +50,12 @@ impl Sites {
         }
     }
 
-    /// Forgets what was made from the settings before.
+    /// Drops the state that was derived from the previous settings.
     pub(crate) fn clear(&mut self) {
         self.met.clear();
     }
 
-    /// Lets go of the views that have ended.
+    /// Drops the cached state if the list has changed, which releases stopped views.
     #[inline]
     pub(crate) fn renew(&mut self) {
         if !Arc::ptr_eq(self.newest.load(), &self.list) {
@@ -63,7 +64,8 @@ impl Sites {
         }
     }
 
-    /// Finds a datacenter by its label. If it `may_start`, as the slow path may, its views begin.
+    /// Finds a datacenter by its label. With `may_start`, which only the slow path sets, its views
+    /// are started if necessary.
     #[inline]
     pub(crate) fn find(
         &mut self,

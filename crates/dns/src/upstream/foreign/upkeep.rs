@@ -1,4 +1,4 @@
-//! The task that keeps views ready for failovers, and ends the views of unused datacenters.
+//! The task that prefetches views for failovers, and stops the views of unused datacenters.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,20 +13,21 @@ use herald_types::{Datacenter, Failover, ServiceName};
 
 use super::{Datacenters, Followed, LIST_TIME};
 
-/// Pause between two rounds.
+/// Delay between two rounds.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Longest time for the reads of one round.
+/// Time limit for the reads of one round.
 const ROUND: Duration = Duration::from_secs(2);
-/// Time after which a client agent asks for the datacenters again, while it has a use for them.
+/// How often a client agent refreshes the list of datacenters while it uses them.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after which a datacenter without views is no longer followed.
+/// Time after which a datacenter without views is no longer watched.
 const UNUSED: Duration = Duration::from_secs(60);
-/// Most views of one datacenter that are kept for failovers; the rest of its 1,000 is for its own names.
+/// Maximum number of views per datacenter that are prefetched for failovers. The rest of its 1,000
+/// are for its own names.
 const PREPARED_MAX: usize = 800;
-/// Of those, views that are read at a time.
+/// Maximum number of those views that are read concurrently.
 const READS_MAX: usize = 8;
 
-/// Runs until it is dropped. It sleeps while there is no other datacenter.
+/// Runs until it is dropped, and sleeps while there is no remote datacenter.
 pub(super) async fn run(datacenters: Datacenters) {
     let Some(link) = datacenters.0.link.get() else {
         return;
@@ -74,7 +75,7 @@ pub(super) async fn run(datacenters: Datacenters) {
     }
 }
 
-/// Lists for each datacenter the services that this agent holds, and whose names fail over to it.
+/// Lists, for each datacenter, the services that this agent holds and that fail over to it.
 fn standby(
     failovers: BTreeMap<String, Failover>,
     catalog: &Catalog,
@@ -84,7 +85,8 @@ fn standby(
         if !name.parse().is_ok_and(|it| catalog.service(&it).is_some()) {
             continue;
         }
-        // A client may ask with `-` for `_`, and a service of that name would go first.
+        // A client may query with `-` for `_`, and a service with that exact name would take
+        // precedence.
         let spellings = [name.replace('_', "-"), name].into_iter().dedup();
         let services: Vec<ServiceName> = spellings.filter_map(|it| it.parse().ok()).collect();
         for datacenter in failover.iter() {
@@ -98,7 +100,7 @@ fn standby(
 }
 
 fn end_unused(datacenters: &Datacenters) {
-    // The view of `consul` is always there.
+    // The view of `consul` always exists.
     let is_unused = |it: &Followed| {
         let wanted_at = it.wanted_at.load();
         it.views.count() <= 1

@@ -1,4 +1,4 @@
-//! Carries out the commands of other tasks.
+//! Executes the commands that other tasks send to the driver.
 
 use tokio::sync::oneshot::Sender;
 
@@ -11,8 +11,8 @@ use crate::swim::InputError;
 use crate::wire::{Message, StreamMessage};
 
 impl Driver {
-    /// Carries out a command, even if its caller has given up. `Apply` and `Merge` publish the members
-    /// before the reply, so that the caller finds them.
+    /// Executes a command, even if its caller has given up. `Apply` and `Merge` publish the members
+    /// before replying, so that the caller sees the change.
     pub(super) fn command(&mut self, protocol: &mut Serf, command: Command) {
         match command {
             Command::Feed(input) => drop(self.feed(protocol, input)),
@@ -29,7 +29,7 @@ impl Driver {
             Command::Answer(theirs, reply) => self.answer(protocol, &theirs, reply),
             Command::User(from, content) => {
                 if let Ok(StreamMessage::User(octets)) = StreamMessage::decode(&content) {
-                    // A refused message has no effect.
+                    // A rejected message has no effect.
                     let _ = self.feed(protocol, packet(from, Message::User(octets)));
                 }
             }
@@ -38,15 +38,15 @@ impl Driver {
         }
     }
 
-    /// Takes in the answer to a push/pull of this node.
+    /// Merges the response to a push/pull that this node started.
     fn merge(&mut self, protocol: &mut Serf, theirs: &RemoteState) -> Result<(), String> {
         let merged = self.feed(protocol, theirs.input(theirs.decode()?));
         self.publish(protocol);
         merged.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Answers a peer's push/pull and takes in its state. A peer that may not join gets the reason
-    /// instead of the members: it would take them into its own pool.
+    /// Responds to a peer's push/pull and merges its state. A peer that may not join gets the
+    /// reason instead of the members, which it would otherwise add to its own pool.
     fn answer(&mut self, protocol: &mut Serf, theirs: &RemoteState, reply: Sender<Vec<u8>>) {
         let Ok(remote) = theirs.decode() else {
             return;
@@ -70,7 +70,7 @@ impl Driver {
     }
 
     fn leave(&mut self, protocol: &mut Serf, reply: Sender<()>) {
-        // Several may ask; all wait for the same end.
+        // Several callers may ask to leave. They all wait for the same leave.
         let first = self.leaves.is_empty();
         self.leaves.retain(|leave| !leave.is_closed());
         self.leaves.push(reply);
@@ -100,8 +100,8 @@ impl Driver {
             members: alive.count(),
             answers: Vec::new(),
         };
-        // The answer of this node may be among the notices of this very input: they are passed on
-        // once the query is known.
+        // This input may already produce the local node's response, so register the query before
+        // dispatching the notices.
         let now = self.shared.now();
         match protocol.handle(now, Input::Query(query), &mut self.actions) {
             Ok(Outcome::Asked(id)) => {

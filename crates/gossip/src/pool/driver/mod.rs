@@ -1,9 +1,9 @@
-//! The one task of a pool: takes packets, commands and time, feeds the protocol, and carries out
-//! what it wants done.
+//! The task that drives a pool: it feeds packets, commands and time to the protocol, and executes
+//! the resulting actions.
 //!
-//! A turn empties the socket first, as far as one turn may: pings and their answers are dealt with
-//! on the spot, everything else waits in the [`Backlog`]. Nothing in a turn waits: what the kernel
-//! does not take is lost, as packets may be.
+//! Each iteration first drains the socket, up to a limit. Pings and acks are handled immediately,
+//! and everything else goes to the [`Backlog`]. An iteration never blocks: a packet that the kernel
+//! does not accept is dropped, as UDP allows.
 
 mod commands;
 mod notices;
@@ -40,47 +40,47 @@ use crate::tags::Server;
 use crate::transport::{Datagrams, Streams, bind};
 use crate::wire::{Codec, DropReason, Message};
 
-/// Octets of the longest datagram there is.
+/// Size of the largest possible datagram.
 const DATAGRAM_OCTETS_MAX: usize = 64 * 1_024;
 
-/// Datagrams taken in one turn; the kernel keeps the others meanwhile.
+/// Datagrams read per iteration. The rest stay in the kernel's buffer.
 const DATAGRAMS_OF_A_TURN: usize = 64;
 
-/// Messages taken from the backlog in one turn.
+/// Backlog messages handled per iteration.
 const MESSAGES_OF_A_TURN: usize = 128;
 
-/// Commands that may wait. Further senders wait.
+/// Capacity of the command queue. Senders wait when it is full.
 const COMMANDS_MAX: usize = 256;
 
-/// User events, or verdicts, by which a subscriber may lag.
+/// Number of user events or reachability results that a subscriber may lag behind.
 const EVENTS_MAX: usize = 1_024;
 
-/// Calls of `join` that run at a time.
+/// Maximum concurrent calls of `join`.
 const JOINS_MAX: usize = 8;
 
-/// Streams that the protocol opens at a time. A busy witness takes about 75.
+/// Maximum concurrent streams opened by the protocol. A busy fast prober uses about 75.
 const OUTGOING_MAX: usize = 96;
 
-/// Witnesses at most, however many members call themselves servers.
+/// Maximum number of fast probers, however many members claim to be servers.
 const WITNESSES_MAX: usize = 9;
 
-/// Queries of this node that wait for answers at a time.
+/// Maximum number of local queries in flight.
 const QUERIES_MAX: usize = 64;
 
-/// Time between two publications of the members, for each of them: about twenty times what one
-/// costs.
+/// Minimum interval between publications of the member list, per member. This is about twenty times
+/// the cost of publishing.
 const PUBLISH_PAUSE: Duration = Duration::from_micros(40);
 
-/// Time between two looks at the protocol's figures.
+/// Interval at which the protocol's statistics are copied to the metrics.
 const FIGURES_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A query of this node that is not over.
+/// A local query that is still collecting responses.
 struct OpenQuery {
     asked: QueryAnswers,
     reply: oneshot::Sender<Result<QueryAnswers, SerfError>>,
 }
 
-/// The task, and all that only it needs.
+/// The private state of the driver task.
 pub(super) struct Driver {
     pub(super) shared: Arc<Shared>,
     datagrams: Datagrams,
@@ -88,32 +88,32 @@ pub(super) struct Driver {
     codec: Codec,
     backlog: Backlog,
     actions: Actions,
-    /// The datagram that came last.
+    /// The receive buffer.
     received: Vec<u8>,
-    /// The datagram that goes next.
+    /// The send buffer.
     sealed: Vec<u8>,
-    /// Operations for the task that owns the keyring.
+    /// Queues operations for the task that owns the keyring.
     keys: mpsc::Sender<keys::Operation>,
     queries: HashMap<QueryId, OpenQuery>,
     leaves: Vec<oneshot::Sender<()>>,
     snapshot: Option<Arc<Snapshot>>,
-    /// Refusals and conflicts that were told of.
+    /// Rate-limits log lines about rejected nodes.
     told: OncePerMinute,
-    /// Packets that no key opens.
+    /// Counts packets that no key decrypts.
     unopened: Tally,
-    /// Version of the members that were published, and when others may be.
+    /// Version of the last published member list.
     published: u64,
     publish_due: Time,
     figures_due: Time,
-    /// This node's leave has spread.
+    /// Whether this node's leave has propagated.
     left: bool,
 }
 
 impl Driver {
-    /// Binds the sockets, makes the protocol and starts the tasks around it.
+    /// Binds the sockets, creates the protocol and spawns the supporting tasks.
     ///
     /// # Errors
-    /// The sockets cannot be bound, or the tags are too long; nothing is left running then.
+    /// The sockets cannot be bound, or the tags are too long. Nothing is left running.
     pub(super) fn start(
         config: Config,
         admission: Arc<dyn Admission>,
@@ -191,7 +191,7 @@ impl Driver {
         while !self.left && !closing.is_cancelled() {
             let command = self.wait().await;
             self.turn(command);
-            // Other tasks have their turn too, however much comes in.
+            // Let other tasks run even under constant traffic.
             tokio::task::yield_now().await;
         }
         closing.cancel();
@@ -201,8 +201,9 @@ impl Driver {
         }
     }
 
-    /// Waits until there is something to do; a command, if that is it.
+    /// Waits until there is work to do. Returns the command, if that is what arrived.
     async fn wait(&mut self) -> Option<Command> {
+        // A non-empty backlog is work already, so do not sleep.
         if self.backlog.len() > 0 {
             return self.commands.try_recv().ok();
         }
@@ -220,7 +221,7 @@ impl Driver {
         }
     }
 
-    /// When there is something to do though nothing comes in.
+    /// Returns when the driver must wake up even if nothing arrives.
     fn deadline(&self) -> Instant {
         let protocol = self.shared.protocol();
         let mut deadline = protocol.deadline();
@@ -230,10 +231,13 @@ impl Driver {
         self.shared.started + deadline
     }
 
-    /// One turn: packets, commands, time, what waits; then what has changed is published.
+    /// Runs one iteration: handles packets, commands, timers and the backlog, then publishes any
+    /// changes.
     fn turn(&mut self, command: Option<Command>) {
         let shared = Arc::clone(&self.shared);
         let protocol = &mut *shared.protocol();
+        // Read packets before running timers, so that an ack that has already arrived is not
+        // treated as missed.
         self.receive(protocol);
         if let Some(command) = command {
             self.command(protocol, command);
@@ -246,12 +250,12 @@ impl Driver {
         }
         let now = self.shared.now();
         if protocol.deadline() <= now {
-            // Time does not fail.
+            // A tick cannot fail.
             let _ = self.feed(protocol, Input::Tick);
         }
         for _ in 0..MESSAGES_OF_A_TURN {
             let handled = self.backlog.pop(|from, message| {
-                // What a packet says has no effect if it is refused.
+                // A rejected message has no effect.
                 let _ = protocol.handle(now, packet(from, message), &mut self.actions);
             });
             if !handled {
@@ -273,21 +277,21 @@ impl Driver {
         }
     }
 
-    /// Takes the datagrams that are there.
+    /// Reads the datagrams that are ready, up to the limit per iteration.
     fn receive(&mut self, protocol: &mut Serf) {
         for _ in 0..DATAGRAMS_OF_A_TURN {
             match self.datagrams.receive(&mut self.received) {
-                // An empty datagram says nothing.
+                // Ignore empty datagrams.
                 Ok((0, _)) => {}
                 Ok((octets, from)) => self.packet(protocol, octets, from),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // Mostly the kernel tells of datagrams that did not arrive somewhere.
+                // Usually the kernel is reporting that an earlier datagram was not delivered.
                 Err(_) => self.shared.counts.dropped(Reason::Receive),
             }
         }
     }
 
-    /// Takes the packet in the first `octets` of the buffer.
+    /// Handles the packet at the start of the receive buffer.
     fn packet(&mut self, protocol: &mut Serf, octets: usize, from: SocketAddr) {
         let (shared, counts) = (&self.shared, &self.shared.counts);
         counts.received(octets);
@@ -300,7 +304,7 @@ impl Driver {
         let opened = self.codec.open(datagram, &mut |message| {
             counts.message(&message);
             if !Backlog::takes(&message) {
-                // What a packet says has no effect if it is refused.
+                // A rejected message has no effect.
                 let _ = protocol.handle(now, packet(from, message), &mut self.actions);
             } else if !self.backlog.push(from, &message) {
                 counts.dropped(Reason::Queue);
@@ -325,15 +329,15 @@ impl Driver {
         }
     }
 
-    /// Feeds the protocol and carries out what it wants done.
+    /// Passes an input to the protocol and executes the resulting actions.
     fn feed(&mut self, protocol: &mut Serf, input: Input<'_>) -> Result<Outcome, SerfError> {
         let outcome = protocol.handle(self.shared.now(), input, &mut self.actions);
         self.carry_out(protocol);
         outcome
     }
 
-    /// Sends the packets, opens the streams and passes on the notices of the last inputs. Notices
-    /// may lead to further inputs, and those to further packets.
+    /// Sends the pending packets, opens the requested streams and dispatches the notices. Loops
+    /// because a notice can cause further inputs, and so further actions.
     fn carry_out(&mut self, protocol: &mut Serf) {
         loop {
             let (shared, sealed) = (&self.shared, &mut self.sealed);
@@ -361,8 +365,8 @@ impl Driver {
         }
     }
 
-    /// Publishes the members as they are now. Where there are many, others wait longer until they
-    /// are published: each time costs as much as there are members.
+    /// Publishes the current member list. The cost is linear in the number of members, so larger
+    /// pools publish less often.
     fn publish(&mut self, protocol: &mut Serf) {
         let members: Arc<[_]> = protocol.members().into();
         let pause = PUBLISH_PAUSE.saturating_mul(u32::try_from(members.len()).unwrap_or(u32::MAX));
@@ -379,12 +383,12 @@ impl Driver {
     }
 }
 
-/// Makes the input for one message of a packet.
+/// Wraps one message of a packet as a protocol input.
 fn packet(from: SocketAddr, message: Message<'_>) -> Input<'_> {
     Input::Swim(swim::Input::Packet { from, message })
 }
 
-/// Names the witnesses of a LAN pool: its living herald servers.
+/// Returns the fast probers of a LAN pool: its live herald servers.
 fn witnesses(members: &[Member]) -> Vec<Name> {
     let servers = members.iter().filter_map(Server::of);
     let living = servers.filter(|it| it.is_herald() && it.status == MemberStatus::Alive);
@@ -394,7 +398,7 @@ fn witnesses(members: &[Member]) -> Vec<Name> {
         .collect()
 }
 
-/// The protocol of a pool that listens on `bound`.
+/// Creates the protocol state for a pool that listens on `bound`.
 fn make_protocol(
     config: &Config,
     bound: SocketAddr,
@@ -407,6 +411,7 @@ fn make_protocol(
         own.address.set_port(bound.port());
     }
     let mut swim = config.swim.clone();
+    // The codec adds its headers afterwards, so reserve space for them.
     swim.packet_octets_max = swim.packet_octets_max.saturating_sub(overhead);
     let gate = Gate {
         inner: Arc::clone(admission),
@@ -424,7 +429,7 @@ fn make_protocol(
     )
 }
 
-/// Warns if there are keys but encryption is not enforced: they protect nothing then.
+/// Warns if keys are configured but encryption is not enforced, in which case they protect nothing.
 fn warn_of_plain_text(config: &Config) {
     let pool = config.scope.as_str();
     if config.keyring.is_some() && !config.wire.verify_incoming {
@@ -438,7 +443,7 @@ fn warn_of_plain_text(config: &Config) {
     }
 }
 
-/// Has what the protocol remembers written to `store` until the pool closes.
+/// Spawns the task that writes the snapshot to `store` until the pool closes.
 fn keep(shared: &Shared, snapshot: Arc<Snapshot>, store: Store) -> Arc<Snapshot> {
     let write = snapshot.clone().write(store, shared.closing.clone());
     shared.tasks.spawn_draining(write);

@@ -1,4 +1,4 @@
-//! Passes on and logs the notices of the protocol.
+//! Dispatches and logs the protocol's notices.
 
 use herald_types::Member;
 
@@ -8,7 +8,7 @@ use crate::serf::{Change, Input, KeyOperation, Notice, QueryId, Serf};
 use crate::swim::Name;
 
 impl Driver {
-    /// Passes on one notice.
+    /// Dispatches one notice.
     pub(super) fn notice(&mut self, protocol: &mut Serf, notice: Notice) {
         let pool = self.shared.scope.as_str();
         match notice {
@@ -68,7 +68,7 @@ impl Driver {
         let Some(waiting) = self.queries.get_mut(&query) else {
             return;
         };
-        // An acknowledgement is no answer.
+        // A bare acknowledgement does not count as a response.
         let Some(payload) = payload else { return };
         waiting.asked.answers.push((from, payload));
         if waiting.asked.answers.len() >= waiting.asked.members {
@@ -76,7 +76,7 @@ impl Driver {
         }
     }
 
-    /// There will be no more answers, or none is missing.
+    /// Completes a query that has timed out or has all its responses.
     fn query_over(&mut self, query: QueryId) {
         if let Some(waiting) = self.queries.remove(&query) {
             let _ = waiting.reply.send(Ok(waiting.asked));
@@ -89,7 +89,8 @@ fn tell_of_member(pool: &str, change: Change, member: &Member) {
     tracing::info!(pool, "member {change}: {name} {address}:{port}");
 }
 
-/// Lists change nothing, and monitoring asks for them again and again: they are told at debug.
+/// Logs a keyring request. Lists are logged at debug level, because they change nothing and
+/// monitoring repeats them.
 fn tell_of_key_operation(pool: &str, by: &str, operation: &KeyOperation) {
     let what = match operation {
         KeyOperation::Install(_) => "install a key",

@@ -1,7 +1,8 @@
-//! Keeps the members of the WAN pool across a restart, the failed ones too.
+//! Persists the members of the WAN pool across restarts, including failed ones.
 //!
-//! A datacenter exists only as its servers in this pool. If a restart forgot them while they are down,
-//! its names would be NXDOMAIN, and after restarts on both sides nobody would reconnect.
+//! A datacenter is known only through its servers in this pool. If a restart forgot them while they
+//! are down, its names would return NXDOMAIN, and after restarts on both sides nobody would
+//! reconnect.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,9 +16,10 @@ use crate::pool::config::Scope;
 use crate::serf::{Change, SavedMember, SavedState, Serf};
 use crate::snapshot::Snapshot;
 
-/// Gives `protocol` the members from before the restart. All count as failed until they are heard.
+/// Restores the members from before the restart. Each counts as failed until it is heard from.
 pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Snapshot) {
-    // The file of Consul, or of an earlier release, has only the names: `NODE.DATACENTER`.
+    // A snapshot from Consul or an earlier release has no tags, only names of the form
+    // `NODE.DATACENTER`.
     for (name, address) in &state.alive {
         let datacenter = name.rsplit_once('.').map(|(_, it)| it.to_owned());
         let tags = datacenter.map(|it| ("dc".to_owned(), it));
@@ -33,7 +35,7 @@ pub(super) fn restore(protocol: &mut Serf, state: &mut SavedState, snapshot: &Sn
     }
     let now = clock::since_epoch().as_secs();
     for (name, member) in &mut state.members {
-        // The time is written down, or each restart would begin the timeout again.
+        // Persist the failure time, or each restart would reset the reconnect timeout.
         let failed_at = *member.failed_at.get_or_insert(now);
         snapshot.save(name, Some(member.clone()));
         let failed_for = Duration::from_secs(now.saturating_sub(failed_at));

@@ -1,5 +1,5 @@
-//! Tests of the layer: alone with a virtual clock, against what real agents were seen to send, and
-//! several pools of one back to back.
+//! Tests of the serf layer: in isolation on a virtual clock, against messages captured from real
+//! agents, and with several nodes connected in memory.
 
 mod pools;
 mod properties;
@@ -20,14 +20,14 @@ use crate::admission::Open;
 use crate::swim::{self, Delegate, Event, Node, Room};
 use crate::wire::Versions;
 
-/// One layer without the protocol below, and a clock.
+/// A serf layer without SWIM, on a virtual clock.
 struct Bench {
     layer: Layer,
     now: Time,
     actions: Actions,
 }
 
-/// A node whose number is its address, too.
+/// Creates a node whose address ends in `number`.
 fn node(name: &str, number: u8) -> Node {
     Node {
         name: name.into(),
@@ -49,7 +49,7 @@ fn tags(pairs: &[(&str, &str)]) -> Tags {
 }
 
 impl Bench {
-    /// A node `own` at address 1.
+    /// Creates the node `own` at address 1.
     fn new() -> Self {
         Self::remembering(&SavedState::default())
     }
@@ -107,7 +107,7 @@ impl Bench {
         Some((record.status, record.status_time))
     }
 
-    /// What was told of members since the last call.
+    /// Takes the member changes reported since the last call.
     fn changes(&mut self) -> Vec<(Change, String)> {
         self.take_notices()
             .into_iter()
@@ -122,7 +122,7 @@ impl Bench {
         std::mem::take(&mut self.actions.notices)
     }
 
-    /// Packets that were sent since the last call, without memberlist's type octet.
+    /// Takes the packets sent since the last call, without memberlist's type byte.
     fn take_packets(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let packets = (self.actions.packets())
             .map(|(to, checksum, payload)| {
@@ -135,7 +135,8 @@ impl Bench {
         packets
     }
 
-    /// Broadcasts of one packet, each sent once only, without memberlist's type octet.
+    /// Takes one packet's worth of broadcasts, with a retransmit limit of one and without
+    /// memberlist's type byte.
     fn take_broadcasts(&mut self) -> Vec<Vec<u8>> {
         let (mut octets, mut lengths) = (Vec::new(), Vec::new());
         let mut room = Room::new(1_400, 0, &mut octets, &mut lengths);
@@ -151,7 +152,7 @@ impl Bench {
         broadcasts
     }
 
-    /// Lets time pass and does what is due.
+    /// Advances the clock and runs the timers that are due.
     fn pass(&mut self, time: Time) {
         self.now += time;
         self.layer.tick(self.now, &mut self.actions);

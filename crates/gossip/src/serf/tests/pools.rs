@@ -1,4 +1,4 @@
-//! Several nodes back to back: what one writes the others read, time passes as fast as it can.
+//! Tests with several nodes connected in memory, on a virtual clock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -12,20 +12,20 @@ use crate::serf::{
 use crate::wire::{Message as Packet, StreamMessage};
 
 impl Serf {
-    /// Whether the leave has come to its end: [`Notice::LeftPool`] was given.
+    /// Whether the leave has completed and [`Notice::LeftPool`] was emitted.
     fn has_left(&self) -> bool {
         matches!(self.layer.leave, Leave::Done)
     }
 }
 
-/// A packet on its way.
+/// A packet in flight.
 struct Sent {
     from: SocketAddr,
     to: SocketAddr,
     payload: Vec<u8>,
 }
 
-/// Nodes that reach each other without loss or delay, unless they are cut off.
+/// Nodes that reach each other without loss or delay, unless they are partitioned.
 struct Network {
     now: Time,
     nodes: BTreeMap<SocketAddr, Serf>,
@@ -49,7 +49,7 @@ impl Network {
         }
     }
 
-    /// Nodes 1 to `count`, all of which have joined the first.
+    /// Starts nodes 1 to `count` and joins them all to the first.
     fn of(count: u8) -> Self {
         let mut network = Self::new();
         for number in 1..=count {
@@ -81,7 +81,7 @@ impl Network {
         self.nodes.insert(address(number), node.unwrap());
     }
 
-    /// Hands one input to a node and carries out what it wants, and what follows from that.
+    /// Feeds one input to a node, then runs its actions and everything they cause.
     fn give(&mut self, number: u8, input: Input<'_>) -> Result<Outcome, SerfError> {
         let outcome = self.handle(address(number), input);
         self.deliver();
@@ -132,7 +132,7 @@ impl Network {
         }
     }
 
-    /// A push/pull as streams do it: both sides write, then both take in.
+    /// Runs a push/pull as over a stream: both sides write, then both merge.
     fn exchange(&mut self, from: SocketAddr, to: SocketAddr, join: bool) {
         if !self.reaches(from, to) {
             return;
@@ -158,7 +158,7 @@ impl Network {
         self.deliver();
     }
 
-    /// Lets time pass, from one deadline to the next.
+    /// Advances the clock from one deadline to the next.
     fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
@@ -181,7 +181,7 @@ impl Network {
         member.map(|member| member.status)
     }
 
-    /// How every other node sees that one.
+    /// Returns the status of node `of` as seen by every other node.
     fn seen(&self, of: u8) -> Vec<Option<MemberStatus>> {
         (self.nodes.keys())
             .filter(|at| **at != address(of))
@@ -214,7 +214,7 @@ impl Network {
     }
 }
 
-/// The messages of a packet.
+/// Splits a packet into its messages.
 fn parts(payload: &[u8]) -> Vec<&[u8]> {
     let [7, count, rest @ ..] = payload else {
         return vec![payload];
@@ -286,7 +286,7 @@ fn an_event_is_told_to_everybody_once() {
             ("deploy", b"v2".as_slice())
         );
     }
-    // Who comes later hears of it by the push/pull.
+    // A node that joins later learns of it through the push/pull.
     network.start(6);
     network.exchange(address(6), address(1), true);
     let heard = network.notices(6);
@@ -298,7 +298,7 @@ fn an_event_is_told_to_everybody_once() {
     );
 }
 
-/// Answers for every node that was asked for something with its keys.
+/// Responds to the keyring query on every node that received one.
 fn answer_key_queries(network: &mut Network) {
     for number in 1..=5 {
         for notice in network
@@ -368,7 +368,7 @@ fn a_node_that_leaves_has_left_for_everybody() {
     network.pass(Duration::from_secs(60));
     assert_eq!(network.seen(3), [Some(MemberStatus::Left); 3]);
     assert_eq!(network.changes(1), [(Change::Left, name(3))]);
-    // It is forgotten in the end.
+    // It is eventually reaped.
     network.pass(Duration::from_secs(300));
     assert_eq!(network.seen(3), [None; 3]);
     assert_eq!(network.changes(1), [(Change::Reaped, name(3))]);
@@ -401,13 +401,14 @@ fn a_node_that_has_left_and_comes_back_is_alive_for_everybody() {
     assert_eq!(network.seen(3), [Some(MemberStatus::Alive); 3]);
     network.pass(Duration::from_secs(120));
     assert_eq!(network.seen(3), [Some(MemberStatus::Alive); 3]);
-    // And when it dies then, it is not taken for having left.
+    // If it dies now, it is failed rather than left.
     network.nodes.remove(&address(3));
     network.pass(Duration::from_secs(60));
     assert_eq!(network.seen(3), [Some(MemberStatus::Failed); 3]);
 }
 
-/// Node 1 alone, which knows only from a push/pull after its own restart that node 3 has left.
+/// Returns a network of only node 1, which learned that node 3 left from a push/pull after its own
+/// restart.
 fn network_that_remembers_a_leave() -> Network {
     let mut network = Network::of(3);
     network.give(3, Input::Leave).unwrap();

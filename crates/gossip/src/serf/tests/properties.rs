@@ -1,11 +1,11 @@
-//! Whatever arrives, in whatever order.
+//! Property tests with arbitrary input in arbitrary order.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::serf::state::State;
 
-/// What one side of a push/pull says of members `a` to `d`.
+/// The statuses that one side of a push/pull reports for members `a` to `d`.
 #[derive(Clone, Debug)]
 struct Told {
     statuses: Vec<(&'static str, LamportTime, bool)>,
@@ -21,7 +21,7 @@ fn told() -> impl Strategy<Value = Told> {
     })
 }
 
-/// The statuses of members and strangers after those exchanges; `c` and `d` join at the end.
+/// Returns the statuses after merging these push/pulls. `c` and `d` join only afterwards.
 fn merged(tellers: &[&Told]) -> Vec<Option<(MemberStatus, LamportTime)>> {
     let mut bench = Bench::new();
     bench.join("a", 2);

@@ -1,4 +1,4 @@
-//! What intents, joins and deaths make of members.
+//! Status transitions caused by intents, joins and failures.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::serf::state::State;
 
 use MemberStatus::{Alive, Failed, Leaving, Left};
 
-/// A member `m` of that status, whose last intent was at 10.
+/// Creates a harness with a member `m` in `status`, whose last intent was at time 10.
 fn bench_with(status: MemberStatus) -> Bench {
     let mut bench = Bench::new();
     bench.join("m", 2);
@@ -37,7 +37,7 @@ enum What {
 #[test]
 fn each_message_makes_of_each_status_what_the_table_says() {
     use What::{Come, Die, Join, Leave};
-    // Status, message; then status, its time, whether it is passed on, and what is told.
+    // Columns: status before, input, status after, its time, whether rebroadcast, and the notice.
     let table = [
         (Alive, Leave(11), Leaving, 11, true, None),
         (Alive, Leave(10), Alive, 10, false, None),
@@ -111,7 +111,7 @@ fn this_node_says_that_it_stays_when_others_say_that_it_leaves() {
     };
     assert_eq!(broadcasts.len(), 1);
     assert_eq!(Message::decode(&broadcasts[0]), Ok(Message::Join(join)));
-    // The same is told again by somebody slow: that is old news.
+    // A delayed duplicate is stale.
     bench.leave_intent("own", 500, false);
     assert_eq!(bench.take_broadcasts(), Vec::<Vec<u8>>::new());
 }
@@ -178,13 +178,13 @@ fn a_pruned_member_that_is_leaving_gets_time_to_go() {
     assert_eq!(bench.status("m"), Some((Leaving, 12)));
     bench.pass(Duration::from_millis(1));
     assert_eq!(bench.status("m"), None);
-    // One that says meanwhile that it stays is not forgotten.
+    // A member that refutes the leave in the meantime is not removed.
     let mut bench = bench_with(Alive);
     bench.leave_intent("m", 11, true);
     bench.join_intent("m", 12);
     bench.pass(wait);
     assert_eq!(bench.status("m"), Some((Alive, 12)));
-    // Nor if it fails then: nobody has said of that that it is for good.
+    // Nor if it then fails: the forced leave did not apply to that failure.
     let mut bench = bench_with(Alive);
     bench.leave_intent("m", 11, true);
     bench.join_intent("m", 12);
@@ -290,7 +290,7 @@ fn clocks_go_on_where_they_were_before_a_restart() {
     assert_eq!(layer.query_clock.time(), 8);
     bench.layer.settle(&mut bench.actions);
     assert_eq!(bench.take_notices(), []);
-    // What was told before the restart is not told again.
+    // Events from before the restart are not delivered again.
     let event = |time| message::Event {
         time,
         name: "deploy",
@@ -401,14 +401,14 @@ fn a_push_pull_that_says_that_this_node_has_left_is_refuted() {
     bench
         .layer
         .merge(bench.now, true, &state, &mut bench.actions);
-    // Others may have counted that leave as one of 31.
+    // Peers may have recorded that leave at time 31.
     assert_eq!(bench.status("own"), Some((Alive, 32)));
     assert_eq!(bench.take_broadcasts().len(), 1);
 }
 
 #[test]
 fn a_node_that_returns_joins_later_than_any_leave_that_it_hears_of_itself() {
-    // Whether those whom it asks know that it has left, or only that it is about to.
+    // The peers may know that it has left, or only that it is leaving.
     for left in [vec!["own"], vec![]] {
         let mut bench = Bench::new();
         bench.join("m", 2);
@@ -424,7 +424,7 @@ fn a_node_that_returns_joins_later_than_any_leave_that_it_hears_of_itself() {
             layer.declare_join();
         }
         assert_eq!(bench.status("own"), Some((Alive, 32)));
-        // Late news of a peer that counted the leave as one of 32 by then.
+        // A delayed push/pull from a peer that by then has the leave at time 32.
         let late = State {
             time: 33,
             statuses: vec![("own", 31)],

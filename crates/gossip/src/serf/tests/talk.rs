@@ -1,6 +1,6 @@
-//! Events, queries, answers and relays.
+//! Tests of events, queries, responses and relays.
 //!
-//! Long, since all of them share one layer and the messages that others send it.
+//! Long, because all tests share one harness and the same message builders.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::serf::{KeyAnswer, KeyOperation, Query, QueryId, SerfError};
 
 const ID: QueryId = QueryId { time: 5, id: 77 };
 
-/// A query of member `m` at address 2, which has joined.
+/// Builds a query from the member `m` at address 2.
 fn query<'a>(name: &'a str, payload: &'a [u8]) -> message::Query<'a> {
     message::Query {
         time: ID.time,
@@ -54,7 +54,7 @@ fn own_query(name: &str) -> Query {
     }
 }
 
-/// Answers and acknowledgements that were told.
+/// Takes the responses and acknowledgements that were delivered.
 fn answers(bench: &mut Bench) -> Vec<(String, Option<Vec<u8>>)> {
     (bench.take_notices().into_iter())
         .filter_map(|notice| match notice {

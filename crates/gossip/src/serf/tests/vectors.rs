@@ -1,4 +1,4 @@
-//! What real agents were seen to send, and what was played against them.
+//! Tests against messages captured from real agents or replayed against them.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use super::*;
 use crate::serf::message::MessageError;
 use crate::serf::state::State;
 
-/// One recorded message of this layer, and what an independent decoder made of it.
+/// A recorded serf message and its decoding by an independent decoder.
 struct Recorded {
     id: String,
     captured: bool,
@@ -43,7 +43,7 @@ fn unhex(text: &str) -> Vec<u8> {
     data_encoding::HEXLOWER.decode(text.as_bytes()).unwrap()
 }
 
-/// Takes checksum, compression and compounds off: the messages of a packet, in order.
+/// Strips checksum, compression and compound framing, and appends the packet's messages in order.
 fn unwrap(octets: &[u8], messages: &mut Vec<Vec<u8>>) {
     match octets[0] {
         12 => unwrap(&octets[5..], messages),
@@ -77,7 +77,7 @@ fn inflate(map: &[u8]) -> Vec<u8> {
     decoder.decode(packed).unwrap()
 }
 
-/// The messages of a decoded tree in the same order.
+/// Collects the messages of a decoded tree in the same order.
 fn decoded_users<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>) {
     if let Some(inner) = tree.get("inner") {
         return decoded_users(inner, found);
@@ -88,7 +88,7 @@ fn decoded_users<'a>(tree: &'a Value, found: &mut Vec<Option<&'a Value>>) {
     found.push(tree.get("user"));
 }
 
-/// Every message of this layer in packets that a strict decoder takes.
+/// Returns every serf message in the packets that a strict decoder accepts.
 fn recorded() -> Vec<Recorded> {
     let mut all = Vec::new();
     for vector in files() {
@@ -119,7 +119,7 @@ fn recorded() -> Vec<Recorded> {
     all
 }
 
-/// Time and who or what it is about, as the other decoder names them.
+/// Returns a message's kind, time and subject, as the reference decoder names them.
 fn essence(message: &Message<'_>) -> (&'static str, LamportTime, String) {
     match message {
         Message::Leave(leave) => ("leave", leave.time, leave.node.to_owned()),
@@ -233,17 +233,17 @@ fn recorded_messages_do_no_harm() {
     for recorded in recorded() {
         bench.receive_octets(&recorded.octets);
     }
-    // Among them is one from the end of time.
+    // One of them has an absurdly large Lamport time.
     assert!(bench.layer.event_clock.time() < 1 << 32);
     assert_eq!(
         bench.status("own").map(|(status, _)| status),
         Some(MemberStatus::Alive)
     );
-    // Some of them ask for answers, to addresses that are no members'.
+    // Some request responses at addresses that do not belong to members.
     assert_eq!(bench.take_packets(), []);
 }
 
-/// Reads a map; `take` reads the value of each key that it knows and says whether it did.
+/// Reads a map. `take` reads the value of each key it knows and returns whether it did.
 fn read_map<'a>(
     reader: &mut Reader<'a>,
     mut take: impl FnMut(&'a [u8], &mut Reader<'a>) -> Result<bool, MessageError>,

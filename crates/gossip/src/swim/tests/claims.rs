@@ -1,10 +1,10 @@
-//! Two nodes and one name.
+//! Tests of name conflicts.
 
 use super::*;
 
 const ELSEWHERE: &str = "10.0.0.99:8301";
 
-/// What the node `a` says of itself from another address.
+/// Builds an alive message for node `a` from a different address.
 fn moved(incarnation: u32) -> Message<'static> {
     Message::Alive(Alive {
         address: ELSEWHERE.parse().unwrap(),
@@ -17,7 +17,7 @@ impl Fixture {
         self.swim.find(name).unwrap().0.address
     }
 
-    /// The stream that is to be opened to ask whether a node is still there: where to, its sequence.
+    /// Takes the pending TCP ping, and returns its destination and sequence number.
     fn question(&mut self) -> Option<(SocketAddr, u32)> {
         let asked = self.actions.requests.drain(..).find_map(|it| match it {
             Request::Ping { to, sequence, .. } => Some((to, sequence)),
@@ -39,7 +39,7 @@ fn a_node_that_comes_back_elsewhere_counts_as_soon_as_its_old_address_refuses() 
     assert_eq!(fixture.events(), ["updated a"]);
     assert_eq!(fixture.address("a"), ELSEWHERE.parse().unwrap());
     assert!(fixture.told().contains(&"alive a 1".to_owned()));
-    // So that it rises above what is still said of the old one.
+    // The suspicion makes it raise its incarnation above stale gossip about the old node.
     let sent = fixture.sent();
     let accused = sent
         .iter()
@@ -114,7 +114,7 @@ fn whoever_was_refused_a_name_cannot_declare_that_its_owner_leaves() {
     fixture.handle(Input::StreamAck { sequence }).unwrap();
     rumours::rumour(&mut fixture, 'L', "a", 1);
     assert_eq!(fixture.state("a"), Some((State::Alive, 1)));
-    // Nor does it get the name later, when nobody runs there any more.
+    // Having withdrawn, it does not get the name when the holder dies either.
     rumours::rumour(&mut fixture, 'D', "a", 1);
     assert_eq!(fixture.address("a"), address_of("a"));
 }
@@ -152,7 +152,7 @@ fn a_node_whose_id_another_one_has_is_dead_as_soon_as_its_address_refuses() {
     assert_eq!(to, address_of("a"));
     fixture.handle(Input::StreamRefused { sequence }).unwrap();
     assert_eq!(fixture.state("a"), Some((State::Dead, 1)));
-    // One that answers stays.
+    // A challenged node that acks stays alive.
     fixture.handle(Input::Challenge { node: "b" }).unwrap();
     let (_, sequence) = fixture.question().unwrap();
     fixture.handle(Input::StreamAck { sequence }).unwrap();

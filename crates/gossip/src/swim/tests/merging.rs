@@ -1,4 +1,4 @@
-//! Exchange of all that two nodes know, and rounds of gossip.
+//! Tests of push/pulls and gossip rounds.
 
 use super::*;
 
@@ -52,14 +52,14 @@ fn a_merge_needs_versions_that_all_who_live_understand() {
     let ok = Versions::OWN;
     for (theirs, state, accepted) in [
         (ok, State::Alive, true),
-        // Speaks what the others do not understand.
+        // Speaks a version that the others do not support.
         (Versions([1, 6, 6, 2, 5, 4]), State::Alive, false),
         (Versions([1, 5, 2, 2, 7, 7]), State::Dead, false),
-        // Understands nothing that this node speaks.
+        // Does not support the version that this node speaks.
         (Versions([3, 5, 3, 2, 5, 4]), State::Alive, false),
         (Versions([3, 5, 3, 2, 5, 4]), State::Dead, true),
         (Versions([1, 5, 2, 2, 3, 3]), State::Alive, false),
-        // Says nothing; is not taken in later.
+        // Has no versions: the merge succeeds, but the node is not added.
         (Versions([0; 6]), State::Alive, true),
     ] {
         let mut fixture = Fixture::with(&[]);

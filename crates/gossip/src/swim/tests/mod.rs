@@ -1,4 +1,4 @@
-//! Each rule of the protocol, with a clock of its own.
+//! Tests of each SWIM rule on a virtual clock.
 
 mod claims;
 mod merging;
@@ -14,7 +14,7 @@ use super::*;
 use crate::actions::Request;
 use crate::wire::{Accusation, Alive, MessageError, NodeState};
 
-/// The layer above: notes what it is told.
+/// A delegate that records its events.
 #[derive(Default)]
 struct Above {
     events: Vec<String>,
@@ -84,10 +84,10 @@ impl Delegate for Above {
     }
 }
 
-/// One sent packet: where to, whether with a checksum, and its messages as text.
+/// A sent packet: its destination, checksum flag, and messages as text.
 type Sent = (SocketAddr, bool, Vec<String>);
 
-/// A node named `own`, and others at addresses of their names.
+/// A SWIM node named `own`, with peers whose addresses derive from their names.
 struct Fixture {
     swim: Swim,
     above: Above,
@@ -128,7 +128,7 @@ fn accusation<'a>(node: &'a str, incarnation: u32, from: &'a str) -> Accusation<
     }
 }
 
-/// The messages of a payload.
+/// Splits a packet's payload into its messages.
 fn parts(payload: &[u8]) -> Vec<&[u8]> {
     if payload.first() != Some(&7) {
         return vec![payload];
@@ -170,7 +170,7 @@ impl Fixture {
         }
     }
 
-    /// A pool with further nodes, all alive with incarnation 1, and nothing to tell.
+    /// Creates a pool with these peers, all alive at incarnation 1, and an empty broadcast queue.
     fn with(nodes: &[&str]) -> Self {
         Self::configured(Config::lan(), nodes)
     }
@@ -189,7 +189,7 @@ impl Fixture {
         (self.swim).handle(self.now, input, &mut self.above, &mut self.actions)
     }
 
-    /// A message from somewhere that is nobody's address.
+    /// Delivers a message from an address that belongs to no member.
     fn hear(&mut self, message: Message<'_>) {
         self.hear_from("192.0.2.9:9".parse().unwrap(), message);
     }
@@ -216,7 +216,7 @@ impl Fixture {
         self.handle(Input::Exchange { from, remote })
     }
 
-    /// Lets time pass, with a tick whenever one is due; what was sent on the way.
+    /// Advances the clock, ticking whenever due. Returns the packets sent meanwhile.
     fn pass(&mut self, time: Duration) -> Vec<Sent> {
         let end = self.now + time;
         while self.swim.deadline() <= end {
@@ -227,7 +227,7 @@ impl Fixture {
         self.sent()
     }
 
-    /// Lets time pass until the next ping begins; to whom, and its sequence.
+    /// Advances the clock until the next probe starts. Returns its target and sequence number.
     fn next_ping(&mut self) -> (Name, u32) {
         for _ in 0..1_000 {
             let before = self.swim.probes.next;
@@ -242,7 +242,7 @@ impl Fixture {
         panic!("no ping in 1,000 ticks");
     }
 
-    /// What was sent since the last look.
+    /// Takes the packets sent since the last call.
     fn sent(&mut self) -> Vec<Sent> {
         let packets = self.actions.packets();
         let sent = packets.map(|(to, checksum, payload)| {
@@ -257,7 +257,7 @@ impl Fixture {
         sent
     }
 
-    /// What there is to tell, each message once.
+    /// Drains the broadcast queue and returns each message once.
     fn told(&mut self) -> Vec<String> {
         let (mut octets, mut lengths) = (Vec::new(), Vec::new());
         let mut room = Room::new(60_000, 0, &mut octets, &mut lengths);

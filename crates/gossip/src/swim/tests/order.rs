@@ -1,7 +1,7 @@
-//! What is heard twice or in another order makes no difference.
+//! Tests that duplicated or reordered input does not change the result.
 //!
-//! Of one node, accusations go to one incarnation here: peers settle the order of accusations under
-//! several by time, which `rumours` tests rule by rule.
+//! All accusations of one node use the same incarnation here. With different incarnations the
+//! result depends on timing, which `rumours` tests rule by rule.
 
 use std::collections::BTreeMap;
 
@@ -11,10 +11,10 @@ use super::*;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 
-/// Where two tables came to: state and incarnation by name.
+/// The state and incarnation of each node, by name.
 type Table = BTreeMap<&'static str, Option<(State, u32)>>;
 
-/// What one side of an exchange says of the three nodes, in this order.
+/// What one side of a push/pull reports for the three nodes, in order.
 type Side = [(State, u32); 3];
 
 fn table(fixture: &Fixture) -> Table {
@@ -31,7 +31,7 @@ fn take(fixture: &mut Fixture, side: Side) {
     fixture.exchange(false, &nodes).unwrap();
 }
 
-/// A side that accuses each node under the given incarnation, if it does at all.
+/// Generates a side whose accusations, if any, use the given incarnations.
 fn side(accused: [u32; 3]) -> impl Strategy<Value = Side> {
     accused.map(|accused| {
         prop_oneof![
@@ -47,7 +47,7 @@ fn sides() -> impl Strategy<Value = Vec<Side>> {
         .prop_flat_map(|accused| proptest::collection::vec(side(accused), 1..6))
 }
 
-/// Anything at all that can be said of a node.
+/// Generates an arbitrary state update about a node.
 fn rumour() -> impl Strategy<Value = (char, &'static str, u32)> {
     let names = prop::sample::select(vec!["a", "b", "c", "own", "new"]);
     (
@@ -127,7 +127,7 @@ proptest! {
     }
 }
 
-/// Both sides write what they know before either takes anything in.
+/// Runs a push/pull in which both sides write their state before either merges.
 fn exchange(one: &mut Fixture, other: &mut Fixture) {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     one.swim

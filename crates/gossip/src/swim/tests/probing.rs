@@ -1,4 +1,4 @@
-//! Pings, their answers, and what becomes of those who do not answer.
+//! Tests of pings, acks, and the handling of nodes that do not respond.
 
 use super::*;
 use crate::wire::{Ack, IndirectPing, Ping, Source};
@@ -50,7 +50,7 @@ fn without_an_answer_others_and_a_stream_are_tried() {
         asks.iter()
             .all(|(to, checksum, _)| *to != address_of(&name) && !checksum)
     );
-    // `sent` cleared the requests with the packets; ask again to see them.
+    // `sent` cleared the requests along with the packets, so repeat the run to see them.
     let mut fixture = Fixture::with(&["a", "b", "c", "d", "e"]);
     assert_eq!(fixture.next_ping(), (name.clone(), sequence));
     fixture.now += Duration::from_millis(500);
@@ -68,7 +68,7 @@ fn without_an_answer_others_and_a_stream_are_tried() {
     );
 }
 
-/// A packet gets lost, or comes late from a busy machine: that is no reason to complain.
+/// A single lost or delayed packet must not cause a warning.
 #[test]
 fn packets_count_as_blocked_only_after_several_answers_over_streams_alone() {
     let mut fixture = Fixture::with(&["a"]);
@@ -85,7 +85,7 @@ fn packets_count_as_blocked_only_after_several_answers_over_streams_alone() {
     };
     assert_eq!((answered(true, false), answered(true, false)), (1, 2));
     assert_eq!(answered(false, true), 0);
-    // One that comes late counts as well.
+    // A UDP ack that arrives after the TCP ack also resets the count.
     assert_eq!((answered(true, true), answered(true, false)), (0, 1));
 }
 
@@ -139,7 +139,7 @@ fn a_node_that_nobody_reaches_becomes_a_suspect() {
     assert_eq!(fixture.state(&name), Some((State::Alive, 1)));
     fixture.pass(Duration::from_millis(1));
     assert_eq!(fixture.state(&name), Some((State::Suspect, 1)));
-    // The one who was asked had nothing to say either.
+    // The helper sent no nack either.
     assert_eq!(fixture.swim.health_score(), 1);
 }
 
@@ -155,9 +155,9 @@ fn a_node_whose_host_says_that_nobody_listens_is_suspected_at_once() {
     assert_eq!(fixture.state(&name), Some((State::Alive, 1)));
     fixture.handle(Input::StreamRefused { sequence }).unwrap();
     assert_eq!(fixture.state(&name), Some((State::Suspect, 1)));
-    // The host has answered: the fault is not here.
+    // The host responded, so the problem is not local.
     assert_eq!(fixture.swim.health_score(), 0);
-    // It has as much time as any suspect, and the next probe comes in its turn.
+    // It gets the normal suspicion timeout, and the probe schedule is unchanged.
     fixture.pass(Duration::from_millis(3_999));
     assert_eq!(fixture.state(&name), Some((State::Suspect, 1)));
     fixture.pass(Duration::from_millis(1));
@@ -170,7 +170,7 @@ fn late_answers_whether_direct_or_not_save_a_node() {
         let mut fixture = Fixture::with(&["a", "b"]);
         fixture.swim.worsen(1);
         let (name, sequence) = fixture.next_ping();
-        // The score doubles the time of the whole, not that of the first answer.
+        // The score doubles the probe interval, but not the timeout of the direct ping.
         fixture.pass(Duration::from_millis(1_999));
         if stream {
             fixture.handle(Input::StreamAck { sequence }).unwrap();
@@ -257,7 +257,7 @@ fn answers_go_to_members_or_back_and_nowhere_else() {
         (None, from),
         (Some(source("a")), address_of("a")),
         (victim, from),
-        // Nobody knows it.
+        // An unknown node.
         (Some(source("x")), from),
     ] {
         let mut fixture = Fixture::with(&["a"]);
@@ -269,7 +269,7 @@ fn answers_go_to_members_or_back_and_nowhere_else() {
         };
         fixture.hear_from(from, Message::Ping(ping));
         let mut texts = vec!["ack 9 []".to_owned()];
-        // Only members get more than the bare answer.
+        // Only members get broadcasts with the ack.
         texts.extend((expected != from).then(|| "alive b 1".to_owned()));
         assert_eq!(fixture.sent(), [(expected, false, texts)], "{source:?}");
     }

@@ -1,10 +1,10 @@
-//! What nodes say of each other.
+//! Tests of alive, suspect and dead messages.
 
 use super::*;
 
 const CEILING: u32 = u32::MAX - (1 << 20);
 
-/// Applies a rumour, by its letter: (A)live, (S)uspect, (D)ead, (L)eave.
+/// Delivers a state update chosen by letter: (A)live, (S)uspect, (D)ead or (L)eave.
 pub(super) fn rumour(fixture: &mut Fixture, kind: char, node: &str, incarnation: u32) {
     fixture.hear(match kind {
         'A' => Message::Alive(alive(node, incarnation)),
@@ -18,7 +18,8 @@ pub(super) fn rumour(fixture: &mut Fixture, kind: char, node: &str, incarnation:
 #[test]
 fn the_newest_incarnation_wins_and_an_accusation_wins_over_its_own() {
     use State::{Alive, Dead, Left, Suspect};
-    // Before, each of incarnation 5; rumour; what it makes of it with incarnation 4, 5, 6 and 0.
+    // Columns: the state before (at incarnation 5), the update, and the result for incarnations 4,
+    // 5 and 6.
     let table = [
         ('A', 'A', [(Alive, 5), (Alive, 5), (Alive, 6)]),
         ('A', 'S', [(Alive, 5), (Suspect, 5), (Suspect, 6)]),
@@ -49,7 +50,7 @@ fn the_newest_incarnation_wins_and_an_accusation_wins_over_its_own() {
             rumour(&mut fixture, said, "a", incarnation);
             let found = fixture.state("a").unwrap();
             assert_eq!(found, expected, "{before} {said} {incarnation}");
-            // What changes something is told on, and nothing else.
+            // An update is rebroadcast only if it changed something.
             assert_eq!(
                 fixture.told().len(),
                 usize::from(found != known),
@@ -105,7 +106,7 @@ fn this_node_refutes_what_is_not_so() {
         ('A', 2, 3),
         ('S', 1 << 31, 1 + (1 << 31)),
         ('A', CEILING, CEILING + 1),
-        // Nobody believes such a one.
+        // Implausible incarnations are ignored.
         ('D', CEILING + 1, 1),
         ('D', u32::MAX, 1),
         ('A', u32::MAX, 1),
@@ -139,7 +140,7 @@ fn whatever_others_may_believe_of_a_node_it_refutes() {
     for kind in ['A', 'S', 'D'] {
         for claimed in [2, 1 << 20, 1 << 31, CEILING] {
             let (mut accused, mut other) = (Fixture::with(&["a"]), Fixture::with(&["own2"]));
-            // The other takes it for true, under the name that it knows.
+            // The peer accepts the claim about the node it knows as `own2`.
             rumour(&mut other, kind, "own2", claimed);
             assert_eq!(other.state("own2").unwrap().1, claimed, "{kind}");
             let claim = Alive {
@@ -171,7 +172,7 @@ fn nobody_takes_the_room_that_a_node_needs_to_refute() {
         assert_eq!(fixture.state("own"), Some((State::Alive, 1)), "{kind}");
         rumour(&mut fixture, kind, "a", CEILING);
         assert_eq!(fixture.state("a").unwrap().1, CEILING, "{kind}");
-        // In that room the node itself goes on, and others only as far as news may be missing.
+        // Within the headroom, an incarnation may only advance by a bounded step.
         rumour(&mut fixture, 'A', "a", CEILING + 1);
         assert_eq!(fixture.state("a"), Some((State::Alive, CEILING + 1)));
         rumour(&mut fixture, kind, "a", CEILING + 1_026);
@@ -419,7 +420,7 @@ fn who_is_alone_has_left_at_once() {
     let mut fixture = Fixture::with(&[]);
     fixture.handle(Input::Leave).unwrap();
     assert_eq!(fixture.events(), ["leave spread"]);
-    // And who is alone by the time.
+    // The same holds if the last peer dies during the leave.
     let mut fixture = Fixture::with(&["a"]);
     fixture.handle(Input::Leave).unwrap();
     rumour(&mut fixture, 'D', "a", 1);

@@ -1,11 +1,12 @@
-//! Inquiries and awaited nodes. `a` and `b` are witnesses beside this node; `x` is the target.
+//! Tests of probe rounds and watched nodes. `a` and `b` are the other probers, and `x` is the
+//! target.
 
 use super::*;
 use crate::wire::{Ack, IndirectPing, Source};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A pool whose probes are too rare to disturb a test.
+/// Creates a pool whose regular probes are too rare to interfere with a test.
 fn pool(witnesses: &[&str]) -> Fixture {
     let config = Config {
         probe_interval: SECOND * 1_000_000,
@@ -26,14 +27,14 @@ fn ack(sequence: u32) -> Message<'static> {
     Message::Ack(Ack { sequence, payload })
 }
 
-/// How the network replies to this node. Each list names nodes.
+/// How the network responds to this node. Each list names nodes.
 #[derive(Clone, Copy, Default)]
 struct Replies {
-    /// Ack pings and requests for pings.
+    /// Nodes that ack direct and indirect pings.
     acks: &'static [&'static str],
-    /// Nack requests for pings.
+    /// Nodes that nack indirect pings.
     nacks: &'static [&'static str],
-    /// The reply to each stream.
+    /// The result of each TCP ping.
     stream: Option<fn(u32) -> Input<'static>>,
 }
 
@@ -49,7 +50,8 @@ impl Fixture {
         self.handle(Input::Witness(input)).unwrap();
     }
 
-    /// Node `c` asks for a ping to `x`, as its probe does if `of_probe`, else as a witness does.
+    /// Delivers an indirect ping for `x` from node `c`, sent either by a regular probe or by a fast
+    /// prober.
     fn hear_request(&mut self, of_probe: bool) {
         let source = Source {
             address: address_of("c"),
@@ -64,7 +66,7 @@ impl Fixture {
         }));
     }
 
-    /// Lets `time` pass while the network replies at once. Returns the events.
+    /// Advances the clock by `time` while the network responds immediately. Returns the events.
     fn run(&mut self, time: Duration, replies: Replies) -> Vec<String> {
         let end = self.now + time;
         while self.swim.deadline() <= end {
@@ -136,7 +138,8 @@ fn only_a_majority_of_the_witnesses_has_a_verdict() {
     }
 }
 
-/// An ack directly, through a witness, and over a stream, while `a` has none.
+/// Returns three ways to get an ack while `a` nacks: directly, through another prober, and over
+/// TCP.
 fn ways_to_answer() -> [Replies; 3] {
     let mut ways = [nacks(&["a"]); 3];
     ways[0].acks = &["x"];

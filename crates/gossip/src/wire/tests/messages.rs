@@ -99,7 +99,7 @@ fn a_push_pull_is_read_back_as_it_was_written() {
     }
 }
 
-/// A message of `kind` whose body `write` writes; `pairs` is how many.
+/// Builds a message of `kind` whose map has `pairs` entries, written by `write`.
 fn message(kind: u8, pairs: usize, write: impl FnOnce(&mut Writer<'_>)) -> Vec<u8> {
     let mut out = vec![kind];
     let mut writer = Writer::old(&mut out);
@@ -108,7 +108,7 @@ fn message(kind: u8, pairs: usize, write: impl FnOnce(&mut Writer<'_>)) -> Vec<u
     out
 }
 
-/// An alive message with these values.
+/// Encodes an alive message with these values.
 fn alive_of(name: &[u8], address: &[u8], port: u32, meta: &[u8], versions: &[u8]) -> Vec<u8> {
     message(4, 5, |writer| {
         for (field, octets) in [("Node", name), ("Addr", address), ("Meta", meta)] {
@@ -291,7 +291,7 @@ fn types_that_are_no_messages_of_packets_are_refused() {
     }
 }
 
-/// Nodes that a push/pull has, each written by one of `nodes`.
+/// Encodes a push/pull with one node written by each of `nodes`.
 fn push_pull(nodes: &[&dyn Fn(&mut Writer<'_>)]) -> Vec<u8> {
     let mut octets = message(6, 2, |writer| {
         writer.text("Nodes");

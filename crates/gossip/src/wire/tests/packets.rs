@@ -8,7 +8,7 @@ fn codec(label: &str, keyring: Option<Arc<Keyring>>) -> Codec {
     Codec::new(settings(label), Arc::new(ArcSwapOption::new(keyring)))
 }
 
-/// What is opened, each message as it is written again.
+/// Decodes a datagram, and returns the outcome and each message re-encoded.
 fn open(codec: &mut Codec, datagram: &[u8]) -> (Result<(), DropReason>, Vec<Vec<u8>>) {
     let mut messages = Vec::new();
     let outcome = codec.open(datagram, &mut |message| messages.push(encode(&message)));
@@ -124,7 +124,7 @@ fn compressed_parts_inflate_to_64_kib_all_together() {
     assert_eq!(open([&half, &half]).0, Ok(()));
     let beyond = malformed("compressed data inflates beyond the limit");
     assert_eq!(open([&half, &more]), (beyond, vec![half.clone()]));
-    // What one packet used up is there again for the next.
+    // The budget is reset for each packet.
     assert_eq!(open([&half, &half]).1.len(), 2);
 }
 
@@ -251,7 +251,7 @@ fn the_layers_lengthen_a_packet_by_no_more_than_is_said() {
     for label in ["", "blue"] {
         for keyring in [None, Some(keyring(1))] {
             let mut codec = codec(label, keyring);
-            // Nothing to be gained by compression.
+            // An incompressible payload.
             let payload: Vec<u8> = (0..=255).collect();
             let sealed = seal(&mut codec, &payload, true).len();
             assert_eq!(sealed, payload.len() + codec.overhead());

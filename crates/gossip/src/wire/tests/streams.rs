@@ -21,7 +21,7 @@ fn push_pull(nodes: usize, user_octets: usize) -> Vec<u8> {
     out
 }
 
-/// Pushes in pieces; the content, and how many octets it took.
+/// Pushes the bytes in chunks. Returns the content and how many bytes were needed.
 fn assemble(
     mut assembler: Assembler,
     octets: &[u8],
@@ -150,7 +150,7 @@ fn a_label_must_be_there_exactly_if_the_pool_has_one() {
     let red = || Assembler::new(settings("red"), None);
     assert_eq!(assemble(red(), &sealed, 1), Err(DropReason::Label));
     assert_eq!(assemble(red(), &content, 1), Err(DropReason::Label));
-    // It is refused as soon as it differs.
+    // A label is rejected at the first byte that differs.
     let mut assembler = Assembler::new(settings("blue"), None);
     assert_eq!(assembler.push(b"\xf4\x04bl"), Ok(None));
     assert_eq!(assembler.push(b"a"), Err(DropReason::Label));

@@ -1,4 +1,4 @@
-//! `/v1/agent/host` and `/v1/agent/version`: the machine, and the program that runs on it.
+//! `/v1/agent/host` and `/v1/agent/version`: information about the host and the herald binary.
 
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
@@ -9,22 +9,23 @@ use crate::error::ApiError;
 use crate::json::Json;
 use crate::routes::Routes;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/agent/host", host)
         .read("/v1/agent/version", version)
 }
 
-/// `GET /v1/agent/host`: Shows memory, processors, system and disk of the agent's machine.
+/// `GET /v1/agent/host`: Returns memory, CPU, operating system and disk information about the
+/// agent's host.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 500: the agent stops.
+/// 500: the agent is stopping.
 async fn host(State(app): State<Shared>) -> Result<Response, ApiError> {
     let control = app.control.clone();
-    // It is read from many files.
+    // This reads many files, so keep it off the async workers.
     let machine = tokio::task::spawn_blocking(move || control.machine()).await;
     let machine = machine.map_err(|_| ApiError::internal("agent is stopping").retry())?;
     Ok(Json(machine).into_response())
@@ -41,7 +42,7 @@ struct Program<'a> {
     fips: &'static str,
 }
 
-/// `GET /v1/agent/version`: Shows version, revision and build date of the program.
+/// `GET /v1/agent/version`: Returns the version, revision and build date of the binary.
 ///
 /// Answer: object.
 async fn version(State(app): State<Shared>) -> Response {

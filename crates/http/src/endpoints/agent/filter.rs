@@ -1,4 +1,4 @@
-//! `?filter=` on the paths that an agent answers from its own memory.
+//! `?filter=` for the endpoints that an agent serves from its own memory.
 
 use axum::response::Response;
 
@@ -8,13 +8,13 @@ use crate::Shared;
 use crate::error::ApiError;
 use crate::query::Query;
 
-/// Reads `?filter=`; `None` if it is missing or empty.
+/// Parses `?filter=`. Returns `None` if it is missing or empty.
 pub(crate) fn filter_of(query: &Query, rows: RowKind) -> Result<Option<Filter>, FilterError> {
     let text = query.get_filled("filter");
     text.map(|text| Filter::parse(text, rows)).transpose()
 }
 
-/// The answer that `write` makes: where looking at a row takes long, on a thread of its own.
+/// Builds a response with `write`, on a separate thread if the filter is expensive to evaluate.
 pub(crate) async fn in_turn_if_costly(
     app: &Shared,
     filter: Option<Filter>,

@@ -1,4 +1,4 @@
-//! `/v1/agent/health/service/…`: the health of this agent's services, in the status of the answer.
+//! `/v1/agent/health/service/…`: the health of this agent's services, reported as the HTTP status.
 
 use axum::extract::State;
 use axum::http::header::{ACCEPT, CONTENT_TYPE, HeaderName, HeaderValue};
@@ -21,7 +21,7 @@ use crate::routes::Routes;
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain");
 const REASON: HeaderName = HeaderName::from_static("x-consul-reason");
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read_below("/v1/agent/health/service/id/", by_id)
@@ -52,17 +52,17 @@ impl<'a> ServiceHealth<'a> {
     }
 }
 
-/// `GET /v1/agent/health/service/id/:id`: Tells the health of one instance at this agent by the
-/// HTTP status.
+/// `GET /v1/agent/health/service/id/:id`: Reports the health of one local instance through the HTTP
+/// status.
 ///
-/// - `format`: `text` answers with the status as one word.
-/// - `X-Consul-Reason`: The status, or why there is none.
+/// - `format`: `text` returns only the health status, as one word.
+/// - `X-Consul-Reason`: The health status, or the reason there is none.
 ///
 /// Answer: object.
 ///
 /// # Errors
 /// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
-/// the service is in maintenance. These answers have the same body as 200.
+/// the service is in maintenance. These responses have the same body as a 200.
 async fn by_id(
     State(app): State<Shared>,
     query: Query,
@@ -90,17 +90,17 @@ async fn by_id(
     Ok(answer(status(health), word, text, shown))
 }
 
-/// `GET /v1/agent/health/service/name/:name`: Tells the worst health of a service's instances at
-/// this agent by the HTTP status.
+/// `GET /v1/agent/health/service/name/:name`: Reports the worst health among a service's local
+/// instances through the HTTP status.
 ///
-/// - `format`: `text` answers with the status as one word.
-/// - `X-Consul-Reason`: The status, or why there is none.
+/// - `format`: `text` returns only the health status, as one word.
+/// - `X-Consul-Reason`: The health status, or the reason there is none.
 ///
 /// Answer: list of object.
 ///
 /// # Errors
 /// 404: the agent has no such service. 429: the status is warning. 503: the status is critical, or
-/// the service is in maintenance. These answers have the same body as 200.
+/// the service is in maintenance. These responses have the same body as a 200.
 async fn by_name(
     State(app): State<Shared>,
     query: Query,
@@ -134,9 +134,10 @@ async fn by_name(
     Ok(answer(status, reason, text, shown))
 }
 
-/// `reason` as the body where text is asked for, else `shown`; the reason is a header too.
+/// Builds the response: `reason` as plain text if `text` is set, otherwise `shown` as JSON. The
+/// reason is also sent as a header.
 fn answer(status: StatusCode, reason: String, text: bool, shown: impl Serialize) -> Response {
-    // A name from the path may hold what no header can.
+    // A name taken from the path may contain characters that are invalid in a header.
     let header = HeaderValue::from_str(&reason);
     let mut response = if text {
         (status, [(CONTENT_TYPE, TEXT)], reason).into_response()
@@ -157,7 +158,8 @@ fn status(health: Health) -> StatusCode {
     }
 }
 
-/// The header counts before the parameter, as with Consul.
+/// Returns whether the client wants plain text. As in Consul, `Accept` takes precedence over
+/// `?format`.
 fn wants_text(query: &Query, headers: &HeaderMap) -> bool {
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
     accepted.is_some_and(|accepted| accepted.starts_with("text/plain"))

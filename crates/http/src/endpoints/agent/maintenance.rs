@@ -1,4 +1,5 @@
-//! Maintenance and drains: the paths of `/v1/agent` that keep this node or a service out of the answers.
+//! Maintenance mode and drains: the `/v1/agent` endpoints that take this node or a service out of
+//! query results.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::routes::Routes;
 /// The notes of a drain's check, which `herald maint` and `herald explain` show.
 const DRAIN_REASON: &str = "drained until it is registered again, or `herald services drain -undo`";
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write("/v1/agent/maintenance", node_maintenance)
@@ -29,9 +30,9 @@ pub(crate) fn routes(routes: Routes) -> Routes {
         .write_below("/v1/agent/service/drain/", drain)
 }
 
-/// `PUT /v1/agent/maintenance`: Begins or ends the maintenance of this node.
+/// `PUT /v1/agent/maintenance`: Enables or disables maintenance mode for this node.
 ///
-/// - `enable` (required): `true` begins the maintenance, `false` ends it.
+/// - `enable` (required): `true` enables maintenance mode, `false` disables it.
 /// - `reason`: Text for the notes of the maintenance check.
 ///
 /// # Errors
@@ -43,9 +44,9 @@ async fn node_maintenance(State(app): State<Shared>, query: Query) -> Result<Sta
     }
 }
 
-/// `PUT /v1/agent/service/maintenance/:id`: Begins or ends the maintenance of a service.
+/// `PUT /v1/agent/service/maintenance/:id`: Enables or disables maintenance mode for a service.
 ///
-/// - `enable` (required): `true` begins the maintenance, `false` ends it.
+/// - `enable` (required): `true` enables maintenance mode, `false` disables it.
 /// - `reason`: Text for the notes of the maintenance check.
 ///
 /// # Errors
@@ -60,12 +61,13 @@ async fn service_maintenance(
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/service/drain/:id`: Begins or ends a drain, and waits for the servers.
+/// `PUT /v1/agent/service/drain/:id`: Starts or stops draining a service, and waits for the servers
+/// to confirm.
 ///
-/// The change stands also where servers do not confirm it in time.
+/// The change stays in effect even if some servers do not confirm it in time.
 ///
-/// - `enable` (required): `true` begins the drain, `false` ends it.
-/// - `wait`: Longest time to wait for the servers, such as `30s`.
+/// - `enable` (required): `true` starts the drain, `false` stops it.
+/// - `wait`: Maximum time to wait for the servers, such as `30s`.
 ///
 /// Answer: object.
 ///
@@ -93,7 +95,8 @@ async fn drain(
     }))
 }
 
-/// Begins a service's maintenance with a reason, or ends it without one. Gives the id of its check.
+/// Enables a service's maintenance if `reason` is `Some`, and disables it otherwise. Returns the ID
+/// of the maintenance check.
 async fn switch(
     app: &Shared,
     id: &str,
@@ -101,7 +104,7 @@ async fn switch(
     reason: Option<&str>,
 ) -> Result<CheckId, ApiError> {
     let unknown = || ApiError::not_found(format!("No service registered with ID {id:?}"));
-    // The id of the check has the registered spelling, whatever the request's is.
+    // The check ID uses the service ID as registered, however the request spells it.
     let state = app.local.state();
     let service = id.parse().ok().and_then(|id| state.service(&id));
     let service = service.ok_or_else(unknown)?.id.clone();
@@ -125,7 +128,8 @@ fn require_id(id: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Gives the reason, which may be empty, to go into maintenance; `None` to come out.
+/// Returns the (possibly empty) reason if the request enables maintenance, or `None` if it disables
+/// it.
 fn reason(query: &Query) -> Result<Option<&str>, ApiError> {
     Ok(is_enabled(query)?.then(|| query.get("reason").unwrap_or_default()))
 }

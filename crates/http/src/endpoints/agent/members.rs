@@ -1,4 +1,4 @@
-//! `/v1/agent/members`, `join`, `leave`, `force-leave`: this agent among the members of its pools.
+//! `/v1/agent/members`, `join`, `leave` and `force-leave`: gossip pool membership.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -18,7 +18,7 @@ use crate::query::{Query, cut};
 use crate::routes::Routes;
 use crate::{App, Shared};
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .read("/v1/agent/members", members)
@@ -29,7 +29,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 
 /// `GET /v1/agent/members?wan&filter`: Lists the members of a gossip pool.
 ///
-/// An agent without a WAN pool answers `null` for it.
+/// An agent that is not in the WAN pool returns `null` for it.
 ///
 /// - `segment`: Network segment; only `_all` is accepted.
 ///
@@ -59,11 +59,11 @@ async fn members(State(app): State<Shared>, query: Query) -> Result<Response, Ap
     .await
 }
 
-/// `PUT /v1/agent/join/:address?wan`: Joins the pool of the agent at an address.
+/// `PUT /v1/agent/join/:address?wan`: Joins the gossip pool of the agent at an address.
 ///
 /// # Errors
-/// 400: the address is missing. 500: the other agent was not reached, or one side refuses; nothing
-/// changed.
+/// 400: the address is missing. 500: the other agent is unreachable, or either side rejected the
+/// join; nothing changed.
 async fn join(
     State(app): State<Shared>,
     query: Query,
@@ -78,14 +78,14 @@ async fn join(
     } else {
         &app.membership()?.lan
     };
-    // What was said before this agent came is not for it.
+    // Ignore events that were broadcast before this agent joined.
     match pool.join(&[address], true).await {
         JoinOutcome { reached: 0, failed } => Err(not_joined(&failed)),
         JoinOutcome { .. } => Ok(StatusCode::OK),
     }
 }
 
-/// Makes the error of a join that reached no agent: a line for each address.
+/// Builds the error for a join that reached no agent, with one line per address.
 fn not_joined(failed: &[(Target, JoinFailure)]) -> ApiError {
     let line = |(target, failure): &(Target, JoinFailure)| match failure {
         JoinFailure::Lookup(reason) => format!("Failed to resolve {target}: {reason}"),
@@ -97,10 +97,10 @@ fn not_joined(failed: &[(Target, JoinFailure)]) -> ApiError {
     ApiError::internal(several(&lines))
 }
 
-/// `PUT /v1/agent/leave`: Makes the agent leave its pools and stop.
+/// `PUT /v1/agent/leave`: Makes the agent leave its gossip pools gracefully and stop.
 ///
 /// # Errors
-/// 500: the agent could not leave, and runs on.
+/// 500: the agent could not leave and keeps running.
 async fn leave(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     match app.control.leave().await {
         Ok(()) => Ok(StatusCode::OK),
@@ -108,15 +108,15 @@ async fn leave(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     }
 }
 
-/// `PUT /v1/agent/force-leave/:node?wan`: Declares that a failed member has left.
+/// `PUT /v1/agent/force-leave/:node?wan`: Marks a failed member as left.
 ///
-/// A server declares it in the WAN pool too. With `wan` it does so only there, for a member such as
-/// `s1.dc2`. A datacenter is forgotten once all its servers have left.
+/// A server also marks the member in the WAN pool. With `wan` it marks it only there, under a name
+/// such as `s1.dc2`. A datacenter is forgotten once all its servers have left.
 ///
-/// - `prune`: Also removes the member from the list.
+/// - `prune`: Also removes the member from the member list.
 ///
 /// # Errors
-/// 500: no such member, or the agent stops; nothing changed.
+/// 500: there is no such member, or the agent is stopping; nothing changed.
 async fn force_leave(
     State(app): State<Shared>,
     query: Query,
@@ -134,7 +134,7 @@ async fn force_leave(
     if let Some(wan) = &membership.wan {
         let name = format!("{node}.{}", app.control.description().datacenter);
         match wan.force_leave(&name, prune).await {
-            // Only servers are in it.
+            // Only servers are in the WAN pool, so an unknown name is expected.
             Ok(()) | Err(PoolError::Serf(SerfError::Unknown(_))) => {}
             Err(error) => return Err(ApiError::internal(error.to_string())),
         }
@@ -162,10 +162,10 @@ fn is_wan(query: &Query) -> bool {
 }
 
 impl App {
-    /// The pools of this agent.
+    /// Returns this agent's gossip pools.
     ///
     /// # Errors
-    /// 500: the API stands without an agent that is in any.
+    /// 500: the API runs without gossip.
     pub(crate) fn membership(&self) -> Result<&herald_gossip::membership::Membership, ApiError> {
         let none = || ApiError::internal("this agent is in no pool");
         self.membership.as_ref().ok_or_else(none)

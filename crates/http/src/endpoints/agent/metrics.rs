@@ -1,7 +1,7 @@
-//! `/v1/agent/metrics`: the figures as JSON, or as text for Prometheus.
+//! `/v1/agent/metrics`: the agent's metrics as JSON or Prometheus text.
 //!
-//! The registry counts since the agent began, so the JSON speaks of that whole time. Times are kept
-//! in buckets only: the least and the greatest one are told as the ends of theirs.
+//! Metrics accumulate from the agent's start, so the JSON covers its whole uptime. Durations are
+//! stored only as histogram buckets, so their minimum and maximum are reported as bucket bounds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,19 +27,20 @@ const PLAIN: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; 
 const OPEN: HeaderValue =
     HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes.read("/v1/agent/metrics", metrics)
 }
 
-/// `GET /v1/agent/metrics`: Shows the agent's metrics.
+/// `GET /v1/agent/metrics`: Returns the agent's metrics.
 ///
-/// - `format`: `prometheus` answers with text for Prometheus instead of JSON.
+/// - `format`: `prometheus` returns the Prometheus text format instead of JSON.
 ///
 /// Answer: object.
 ///
 /// # Errors
-/// 400: the format is unknown. 415: Prometheus is off (`telemetry.prometheus_retention_time` of 0).
+/// 400: the format is unknown. 415: Prometheus output is disabled
+/// (`telemetry.prometheus_retention_time` is 0).
 async fn metrics(
     State(app): State<Shared>,
     query: Query,
@@ -63,7 +64,7 @@ async fn metrics(
         ));
     }
     let stops = |_| ApiError::internal("agent is stopping").retry();
-    // Some figures are read from files of the system.
+    // Some metrics are read from system files, so collect them on a blocking thread.
     let figures = app.metrics.clone();
     if text {
         let write = move || {
@@ -82,7 +83,7 @@ async fn metrics(
     Ok(Json(summary).into_response())
 }
 
-/// Whether the client asks for `OpenMetrics` by its media type.
+/// Returns whether the `Accept` header asks for `OpenMetrics`.
 fn accepts_open_metrics(headers: &HeaderMap) -> bool {
     let values = headers.get_all(ACCEPT).iter();
     let mut types = values
@@ -94,7 +95,7 @@ fn accepts_open_metrics(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Labels of one figure.
+/// The labels of one metric.
 type Labels = BTreeMap<String, String>;
 
 #[derive(Debug, Serialize, Default)]
@@ -102,7 +103,7 @@ type Labels = BTreeMap<String, String>;
 struct Summary {
     timestamp: String,
     gauges: Vec<Gauge>,
-    /// Single values in the order in which they came; herald keeps none.
+    /// Individual data points. Always empty, since herald records none.
     points: [(); 0],
     counters: Vec<SampleSum>,
     samples: Vec<SampleSum>,
@@ -116,19 +117,19 @@ struct Gauge {
     labels: Labels,
 }
 
-/// A sum of what was counted or measured.
+/// Aggregate statistics of a counter or histogram.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct SampleSum {
     name: String,
-    /// How many there were; 0 where only their sum is known.
+    /// Number of observations, or 0 if only their sum is known.
     count: u64,
     /// `Sum` per second.
     rate: f64,
     sum: f64,
-    /// No value was less; 0 where nothing is known of them.
+    /// Lower bound of the observed values, or 0 if unknown.
     min: f64,
-    /// No value was greater; 0 where nothing is known of them.
+    /// Upper bound of the observed values, or 0 if unknown.
     max: f64,
     mean: f64,
     stddev: f64,
@@ -137,6 +138,7 @@ struct SampleSum {
 
 impl Summary {
     fn new(families: &[Family], age: Duration) -> Self {
+        // Avoid dividing by zero when computing rates.
         let seconds = age.as_secs_f64().max(f64::MIN_POSITIVE);
         let mut summary = Self {
             timestamp: clock::Utc::new(clock::since_epoch()).to_go_string(),
@@ -167,7 +169,8 @@ impl Summary {
 }
 
 impl SampleSum {
-    /// Each event counts 1, unless it is a sum of amounts, of which no number is known.
+    /// Summarises a counter. Each event counts as 1, except in counters of seconds, where the
+    /// number of events is unknown.
     fn counter(family: &Family, sample: &Sample, seconds: f64) -> Self {
         let counts_events = !family.name.ends_with("_seconds");
         let one = f64::from(counts_events && sample.value > 0.0);
@@ -188,7 +191,7 @@ impl SampleSum {
         }
     }
 
-    /// One for each set of labels of a histogram.
+    /// Summarises a histogram, with one entry per label set.
     fn times(family: &Family, seconds: f64) -> Vec<Self> {
         let with =
             |suffix: &'static str| family.samples.iter().filter(move |it| it.suffix == suffix);
@@ -215,14 +218,15 @@ impl SampleSum {
     }
 }
 
-/// Whether a bucket belongs to the histogram with these labels: it has one more, its upper end.
+/// Returns whether `bucket` belongs to the histogram with these labels, ignoring its extra `le`
+/// label.
 fn is_bucket_of(bucket: &Sample, labels: &[(String, String)]) -> bool {
     let own = bucket.labels.iter().filter(|(name, _)| name != "le");
     own.eq(labels)
 }
 
-/// The ends between which `count` values lie that are `sum` together; none is negative. Each bucket
-/// counts the values up to its end, those of the buckets before it too.
+/// Returns lower and upper bounds for `count` non-negative values that add up to `sum`. The buckets
+/// are cumulative.
 fn ends<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> (f64, f64) {
     if count <= 1.0 {
         return (sum, sum);
@@ -244,7 +248,7 @@ fn ends<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> 
     (min, max)
 }
 
-/// A count as it was before it was written.
+/// Converts a count that was exported as a float back to an integer.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

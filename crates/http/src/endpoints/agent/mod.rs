@@ -1,7 +1,7 @@
 //! `/v1/agent`: the services and checks of this node, and the agent itself.
 //!
-//! All of it works without a leader: reads come from `local`'s memory, and a registration is taken
-//! at once and brought to the catalog as soon as that is possible.
+//! These endpoints work without a leader: reads come from `local`'s memory, and a registration is
+//! accepted immediately and synced to the catalog as soon as possible.
 
 pub(crate) mod about;
 pub(crate) mod body;
@@ -48,7 +48,7 @@ use crate::routes::Routes;
 
 const CONTENT_HASH: HeaderName = HeaderName::from_static("x-consul-contenthash");
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     let routes = routes
         .read("/v1/agent/self", itself)
@@ -85,12 +85,12 @@ struct ItselfConfig<'a> {
     node_id: String,
     revision: &'a str,
     server: bool,
-    /// The release of Consul that is followed: schedulers place jobs by it. herald's own
-    /// stands in `Stats`.
+    /// The Consul release that herald is compatible with, because schedulers place jobs by it.
+    /// herald's own version is in `Stats`.
     version: &'static str,
 }
 
-/// `GET /v1/agent/self`: Shows the agent's configuration, member entry, statistics and metadata.
+/// `GET /v1/agent/self`: Returns the agent's configuration, member entry, statistics and metadata.
 ///
 /// Answer: object.
 async fn itself(State(app): State<Shared>) -> Response {
@@ -141,7 +141,7 @@ fn counts(app: &Shared) -> [(&'static str, usize); 4] {
     ]
 }
 
-/// `GET /v1/agent/services?filter`: Lists the services of this agent by id.
+/// `GET /v1/agent/services?filter`: Lists the services registered with this agent, keyed by ID.
 ///
 /// Answer: map of `AgentService`.
 async fn services(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
@@ -159,7 +159,7 @@ async fn services(State(app): State<Shared>, query: Query) -> Result<Response, A
     .await
 }
 
-/// `GET /v1/agent/checks?filter`: Lists the checks of this agent by id.
+/// `GET /v1/agent/checks?filter`: Lists the checks registered with this agent, keyed by ID.
 ///
 /// Answer: map of object.
 async fn checks(State(app): State<Shared>, query: Query) -> Result<Response, ApiError> {
@@ -185,10 +185,10 @@ async fn checks(State(app): State<Shared>, query: Query) -> Result<Response, Api
     .await
 }
 
-/// `GET /v1/agent/service/:id?wait`: Shows one service of this agent.
+/// `GET /v1/agent/service/:id?wait`: Returns one service registered with this agent.
 ///
-/// - `hash`: Makes the request wait until the service has another hash than this one.
-/// - `X-Consul-ContentHash`: Hash of the service as it is shown.
+/// - `hash`: Blocks until the service's content hash differs from this value.
+/// - `X-Consul-ContentHash`: Content hash of the returned service.
 ///
 /// Answer: `AgentService`.
 ///
@@ -205,7 +205,7 @@ async fn service(
     let _blocked = seen.map(|_| GaugeGuard::new(&app.counts.blocked));
     let mut changed = app.local.services_changed();
     loop {
-        // Marked as seen before the state is read, so that no change falls between.
+        // Mark as seen before reading the state, or a change between the two would be missed.
         changed.mark_unchanged();
         let state = app.local.state();
         let found = id.parse().ok().and_then(|id| state.service(&id).cloned());
@@ -223,6 +223,7 @@ async fn service(
                 }
                 next = next => next.is_err(),
             };
+            // On timeout, fall through and return the unchanged service.
             if !timed_out {
                 continue;
             }
@@ -233,7 +234,7 @@ async fn service(
     }
 }
 
-/// 16 hexadecimal digits of the answer without the hash itself (64-bit FNV-1a).
+/// Hashes the JSON response, without its hash field, with 64-bit FNV-1a. Returns 16 hex digits.
 fn content_hash(shown: &AgentService<'_>) -> Result<String, ApiError> {
     let text = json::to_vec(shown)
         .map_err(|error| ApiError::internal(format!("answer cannot be written: {error}")))?;
@@ -243,15 +244,16 @@ fn content_hash(shown: &AgentService<'_>) -> Result<String, ApiError> {
     Ok(format!("{hash:016x}"))
 }
 
-/// `PUT /v1/agent/service/register`: Registers a service and its checks at this agent.
+/// `PUT /v1/agent/service/register`: Registers a service and its checks with this agent.
 ///
-/// - `replace-existing-checks`: Removes the checks of the service that the body lacks.
+/// - `replace-existing-checks`: Removes existing checks of the service that are missing from the
+///   body.
 ///
 /// Body: `ServiceBody`.
 ///
 /// # Errors
 /// 400: the definition is invalid. 429: the agent has too many services or checks, or is busy. 500:
-/// script checks are off, or the disk failed.
+/// script checks are disabled, or a disk write failed.
 async fn register_service(
     State(app): State<Shared>,
     caller: Caller,
@@ -271,7 +273,7 @@ async fn put_service(
     body: ServiceBody,
 ) -> Result<StatusCode, ApiError> {
     let definition = body.validate()?;
-    // Anything that does not clearly say so keeps the checks.
+    // Existing checks stay unless the parameter is clearly true.
     let replace = query
         .get("replace-existing-checks")
         .is_some_and(|value| value.is_empty() || parse_bool(value) == Some(true));
@@ -279,7 +281,7 @@ async fn put_service(
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/service/deregister/:id`: Removes a service and its checks from this agent.
+/// `PUT /v1/agent/service/deregister/:id`: Deregisters a service and its checks from this agent.
 ///
 /// # Errors
 /// 404: the agent has no such service.
@@ -295,10 +297,10 @@ async fn deregister_service(
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/reload`: Makes the agent read its configuration again.
+/// `PUT /v1/agent/reload`: Reloads the agent's configuration.
 ///
 /// # Errors
-/// 500: the configuration is refused, and nothing changed.
+/// 500: the configuration was rejected; nothing changed.
 async fn reload(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     match app.control.reload().await {
         Ok(()) => Ok(StatusCode::OK),
@@ -306,13 +308,13 @@ async fn reload(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     }
 }
 
-/// `PUT /v1/agent/check/register`: Registers a check at this agent.
+/// `PUT /v1/agent/check/register`: Registers a check with this agent.
 ///
 /// Body: `CheckBody`.
 ///
 /// # Errors
-/// 400: the definition is invalid, or names an unknown service. 429: the agent has too many checks,
-/// or is busy. 500: script checks are off, or the disk failed.
+/// 400: the definition is invalid or names an unknown service. 429: the agent has too many checks,
+/// or is busy. 500: script checks are disabled, or a disk write failed.
 async fn register_check(
     State(app): State<Shared>,
     caller: Caller,
@@ -330,7 +332,7 @@ async fn put_check(app: &Shared, body: CheckBody) -> Result<StatusCode, ApiError
     Ok(StatusCode::OK)
 }
 
-/// `PUT /v1/agent/check/deregister/:id`: Removes a check from this agent.
+/// `PUT /v1/agent/check/deregister/:id`: Deregisters a check from this agent.
 ///
 /// # Errors
 /// 404: the agent has no such check.
@@ -383,7 +385,7 @@ impl From<RegisterError> for ApiError {
             | RegisterError::CheckName
             | RegisterError::Id(_) => Self::bad_request(text),
             RegisterError::TooMany { .. } => Self::new(StatusCode::TOO_MANY_REQUESTS, text),
-            // The request is in order; the agent is not set up for it.
+            // The request is valid, but the agent's configuration does not allow it.
             RegisterError::ScriptsDisabled | RegisterError::LocalScriptsDisabled { .. } => {
                 Self::internal(text)
             }

@@ -1,4 +1,4 @@
-//! `/v1/agent/monitor`: the agent's log, line by line as it is written, without an end.
+//! `/v1/agent/monitor`: an endless stream of the agent's log lines.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -23,26 +23,26 @@ use crate::routes::Routes;
 
 const MEDIA_TYPE: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// Clients of one address that may listen at a time: half of all.
+/// Maximum concurrent log subscribers per client address: half of the overall limit.
 pub(crate) const OF_ADDRESS_MAX: usize = 8;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes.read("/v1/agent/monitor", monitor)
 }
 
 /// `GET /v1/agent/monitor`: Streams the agent's log.
 ///
-/// The answer ends when the client goes or the agent stops. A client that reads too slowly misses
-/// lines, and is told how many.
+/// The stream ends when the client disconnects or the agent stops. A client that reads too slowly
+/// misses lines and is told how many.
 ///
-/// - `loglevel`: Least severe level: `trace`, `debug`, `info` (default), `warn` or `error`.
-/// - `logjson`: Writes each line as JSON.
+/// - `loglevel`: Minimum log level: `trace`, `debug`, `info` (default), `warn` or `error`.
+/// - `logjson`: Formats each line as JSON.
 ///
 /// Answer: text.
 ///
 /// # Errors
-/// 400: the level is unknown. 429: too many clients listen.
+/// 400: the level is unknown. 429: too many clients are streaming the log.
 async fn monitor(
     State(app): State<Shared>,
     Extension(Client(client)): Extension<Client>,
@@ -71,7 +71,7 @@ async fn monitor(
     Ok(response)
 }
 
-/// A level by its name in any case; `err` is Consul's name for errors.
+/// Parses a log level, ignoring case. `err` is Consul's name for the error level.
 fn level(name: &str) -> Result<Level, ApiError> {
     match name.to_ascii_lowercase().as_str() {
         "trace" => Ok(Level::TRACE),
@@ -86,7 +86,7 @@ fn level(name: &str) -> Result<Level, ApiError> {
     }
 }
 
-/// A body that ends with the agent.
+/// A response body that streams log lines until the agent stops.
 struct Lines {
     listener: Listener,
     _place: Place,
@@ -101,7 +101,7 @@ impl HttpBody for Lines {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        // First what there is: the last lines say why the agent stops.
+        // Flush pending lines first: the last ones explain why the agent is stopping.
         if let Poll::Ready(lines) = self.listener.poll_lines(context) {
             return Poll::Ready(Some(Ok(Frame::data(lines.into()))));
         }

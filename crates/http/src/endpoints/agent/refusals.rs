@@ -1,5 +1,5 @@
-//! Says in the log which registrations and reports of this agent are refused: many clients drop the
-//! answer, and then nothing else tells why a service is not found. So does a field that is skipped.
+//! Logs rejected registrations and check updates, and ignored fields. Many clients discard the
+//! response, so the log may be the only hint of why a service is missing.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -17,10 +17,10 @@ use crate::error::ApiError;
 use crate::extract::{ApiBody, Client, Octets, decode_noting};
 use crate::query::{cut, shown};
 
-/// Characters of a reason that are logged.
+/// Maximum number of characters logged from a rejection reason.
 const REASON_MAX: usize = 300;
 
-/// The address of a client, for the log.
+/// The client's address, for logging.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caller(Option<Client>);
 
@@ -40,17 +40,18 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// Which ids were told lately.
+/// Logs rejected requests, rate-limited per ID.
 #[derive(Debug)]
 pub(crate) struct Refusals {
     since: Instant,
     told: Mutex<OncePerMinute>,
-    /// Ids with a field that was skipped: their clients send it each time.
+    /// Throttles warnings about ignored fields more strictly, since a client sends the field every
+    /// time.
     skipped: Mutex<OncePerHour>,
 }
 
 impl Refusals {
-    /// None was.
+    /// Creates a log with no throttling history.
     pub(crate) fn new() -> Self {
         Self {
             since: clock::now(),
@@ -59,7 +60,8 @@ impl Refusals {
         }
     }
 
-    /// Tells if a request is refused that asked for `what` about `id`.
+    /// Logs `result` if it is an error, and returns it unchanged. `what` describes the request and
+    /// `id` its subject.
     pub(crate) fn watch<T>(
         &self,
         what: &str,
@@ -70,7 +72,7 @@ impl Refusals {
         if let Err(error) = &result
             && self.tells(&shown(id))
         {
-            // The text may quote whole values of the request.
+            // The message may quote entire values from the request.
             let reason: String = error.text().chars().take(REASON_MAX).collect();
             let id = cut(id);
             tracing::warn!("{what} {id} by {caller} is refused: {reason}");
@@ -78,8 +80,8 @@ impl Refusals {
         result
     }
 
-    /// Decodes the body of a registration and hands it to `register`; tells if that is refused, or
-    /// done without a field that it has.
+    /// Decodes a registration body and passes it to `register`. Logs a warning if the registration
+    /// is rejected, or succeeds with an unknown field ignored.
     pub(crate) async fn registration<T, R, F>(
         &self,
         what: &str,
@@ -102,6 +104,7 @@ impl Refusals {
         if result.is_ok() && skipped.is_none() {
             return result;
         }
+        // Parse the body a second time only when there is something to log.
         let id = id_of(&octets);
         if let (Ok(_), Some(field)) = (&result, skipped)
             && self.tells_skipped(&shown(&id), &field)
@@ -127,8 +130,8 @@ impl Refusals {
     }
 }
 
-/// The node, or else the id, or else the name that a registration is for, as far as its body can be
-/// read.
+/// Extracts the node, ID or name (in that order) from a registration body, as far as it can be
+/// parsed.
 fn id_of(body: &[u8]) -> String {
     let body = json::parse_body(body).unwrap_or_default();
     let text = |name| match &body.find(name)?.value {

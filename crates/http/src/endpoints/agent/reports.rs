@@ -1,4 +1,4 @@
-//! `/v1/agent/check/pass`, `warn`, `fail` and `update`: services report about themselves.
+//! `/v1/agent/check/pass`, `warn`, `fail` and `update`: status updates for TTL checks.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -14,7 +14,7 @@ use crate::extract::{ApiJson, Tail};
 use crate::query::Query;
 use crate::routes::Routes;
 
-/// Adds the paths of this group.
+/// Adds this group's routes.
 pub(crate) fn routes(routes: Routes) -> Routes {
     routes
         .write_below("/v1/agent/check/pass/", pass)
@@ -28,7 +28,7 @@ pub(crate) fn routes(routes: Routes) -> Routes {
 /// - `note`: New output of the check.
 ///
 /// # Errors
-/// 404: the agent has no such check. 500: it is not a TTL check.
+/// 404: the agent has no such check. 500: the check is not a TTL check.
 async fn pass(
     app: State<Shared>,
     caller: Caller,
@@ -43,7 +43,7 @@ async fn pass(
 /// - `note`: New output of the check.
 ///
 /// # Errors
-/// 404: the agent has no such check. 500: it is not a TTL check.
+/// 404: the agent has no such check. 500: the check is not a TTL check.
 async fn warn(
     app: State<Shared>,
     caller: Caller,
@@ -58,7 +58,7 @@ async fn warn(
 /// - `note`: New output of the check.
 ///
 /// # Errors
-/// 404: the agent has no such check. 500: it is not a TTL check.
+/// 404: the agent has no such check. 500: the check is not a TTL check.
 async fn fail(
     app: State<Shared>,
     caller: Caller,
@@ -79,12 +79,12 @@ async fn note(
     report(app, caller, id, Report { status, output }).await
 }
 
-/// `PUT /v1/agent/check/update/:id`: Sets status and output of a TTL check.
+/// `PUT /v1/agent/check/update/:id`: Sets the status and output of a TTL check.
 ///
 /// Body: `UpdateBody`.
 ///
 /// # Errors
-/// 400: the status is invalid. 404: the agent has no such check. 500: it is not a TTL check.
+/// 400: the status is invalid. 404: the agent has no such check. 500: the check is not a TTL check.
 async fn update(
     State(app): State<Shared>,
     caller: Caller,
@@ -123,7 +123,7 @@ impl From<ReportError> for ApiError {
     fn from(error: ReportError) -> Self {
         match error {
             ReportError::Unknown(unknown) => unknown.into(),
-            // Clients register again on exactly this status.
+            // Clients re-register when they see exactly this status.
             ReportError::NotTtl { .. } => Self::internal(error.to_string()),
         }
     }

@@ -1,4 +1,4 @@
-//! What `/v1/agent` answers: JSON with exactly the fields of Consul.
+//! Response types of `/v1/agent`, with exactly Consul's JSON fields.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use serde::Serialize;
 use herald_local::LocalCheck;
 use herald_types::Member;
 
-/// A check of this agent.
+/// A check registered with this agent.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct AgentCheck<'a> {
@@ -37,7 +37,7 @@ enum Definition {
     Zero(ZeroDefinition),
 }
 
-/// What health answers show in place of a definition: every field, all of them empty.
+/// The definition in health responses: every field is present and empty.
 #[derive(Debug, Default, Serialize)]
 struct ZeroDefinition {
     #[serde(rename = "Interval")]
@@ -68,7 +68,7 @@ enum ZeroDuration {
 }
 
 impl<'a> AgentCheck<'a> {
-    /// Shows `local` on the node named `node`.
+    /// Builds the view of `local` on the node named `node`.
     pub(crate) fn new(node: &'a str, local: &'a LocalCheck) -> Self {
         let check = &local.check;
         Self {
@@ -88,7 +88,8 @@ impl<'a> AgentCheck<'a> {
         }
     }
 
-    /// As health answers show it: without type, and null for no tags, with an empty definition.
+    /// Converts to the form used in health responses: no type, `null` instead of empty tags, and an
+    /// empty definition.
     pub(crate) fn in_health(self) -> Self {
         Self {
             service_tags: self.service_tags.filter(|tags| !tags.is_empty()),
@@ -117,7 +118,7 @@ pub(crate) struct AgentMember<'a> {
 }
 
 impl<'a> AgentMember<'a> {
-    /// Shows `member`.
+    /// Builds the view of `member`.
     pub(crate) fn new(member: &'a Member) -> Self {
         let [
             protocol_min,

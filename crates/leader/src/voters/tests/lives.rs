@@ -1,15 +1,15 @@
-//! Clusters from their first death to the last one that they survive: each decision is carried out,
-//! until there is none.
+//! Simulates clusters from their first failure to the last one they survive, applying each decision
+//! until none is left.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// A cluster, and which of its machines run.
+/// A cluster, and which of its machines are running.
 struct Cluster {
     autopilot: Autopilot,
     servers: Vec<Server>,
-    /// Every machine that there ever was, and whether it runs.
+    /// Every machine ever started, and whether it is running.
     machines: BTreeMap<u8, bool>,
 }
 
@@ -27,7 +27,7 @@ impl Cluster {
         running.any(|(number, _)| id(*number) == server.id)
     }
 
-    /// Voters, and those of them that run.
+    /// Returns the number of voters, and of running voters.
     fn voters(&self) -> (usize, usize) {
         let voters = || self.servers.iter().filter(|server| server.voter);
         (
@@ -41,7 +41,7 @@ impl Cluster {
         running > all / 2
     }
 
-    /// What a running server decides when it leads, long after the last event.
+    /// Returns what a running leader decides, long after the last event.
     fn next(&self) -> Option<Change> {
         let leads = self.servers.iter().find(|it| it.voter && self.runs(it))?;
         let mut own = own(1, 0);
@@ -76,7 +76,7 @@ impl Cluster {
             .map(|it| it.0)
     }
 
-    /// Carries out what is decided until nothing is, as long as there is a majority.
+    /// Applies decisions until none is left or the majority is lost.
     fn settle(&mut self) {
         let mut steps = 0;
         while self.has_majority()
@@ -112,7 +112,7 @@ impl Cluster {
         }
     }
 
-    /// Ends these machines at once.
+    /// Kills these machines simultaneously.
     fn kill(&mut self, numbers: &[u8]) -> usize {
         for number in numbers {
             self.machines.insert(*number, false);
@@ -132,7 +132,8 @@ impl Cluster {
 #[test]
 fn dead_voters_go_where_that_lowers_the_majority_needed() {
     type Kills = &'static [&'static [u8]];
-    // Servers at the start, who dies at once, voters after each of these; whether writes go on.
+    // Initial servers, groups killed together, voters after each group, and whether writes still
+    // work.
     let rows: [(u8, Kills, &[usize], bool); 9] = [
         (3, &[&[3]], &[3], true),
         (3, &[&[3], &[2]], &[3, 3], false),
@@ -215,11 +216,11 @@ proptest! {
             if !cluster.has_majority() {
                 return Ok(());
             }
-            // One or two servers of those that run may wait for another one; the others all vote.
+            // At most one running server may be waiting for promotion; all others vote.
             let (all, running) = cluster.voters();
             let machines = cluster.machines.values().filter(|runs| **runs).count();
             prop_assert!(running + 1 >= machines, "{running} of {machines} vote");
-            // No dead voter is left whose removal would lower the majority needed.
+            // No dead voter remains whose removal would lower the quorum.
             let dead = all - running;
             prop_assert!(dead <= 1, "{dead} of {all} voters are dead");
         }

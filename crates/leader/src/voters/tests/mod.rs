@@ -1,4 +1,4 @@
-//! The decisions about voters, one by one and over the lives of whole clusters.
+//! Tests of voter decisions, singly and over the lifetime of whole clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -30,7 +30,7 @@ fn learner(number: u8) -> Server {
     }
 }
 
-/// What server 1 knows while it leads.
+/// What server 1 knows as the leader.
 #[derive(Default)]
 struct Known {
     members: Vec<Member>,
@@ -48,19 +48,19 @@ impl Known {
         }
     }
 
-    /// The server has not answered for so long.
+    /// Sets how long the server has been silent.
     fn silent(mut self, number: u8, silent: Duration) -> Self {
         self.records.entry(id(number)).or_default().silent = silent;
         self
     }
 
-    /// The server has been close behind for so long.
+    /// Sets how long the server has been caught up.
     fn close(mut self, number: u8, close: Duration) -> Self {
         self.records.entry(id(number)).or_default().close = close;
         self
     }
 
-    /// Who answers where this server is said to be.
+    /// Sets the identity that responds at the server's advertised address.
     fn answers(mut self, number: u8, peer: Peer, standing: ClusterRelation, leaving: bool) -> Self {
         let place = (id(number), peer.address);
         let identity = Identity {
@@ -104,7 +104,7 @@ fn promote(numbers: &[u8]) -> Option<Change> {
     Some(Change::Promote(numbers.iter().map(|it| id(*it)).collect()))
 }
 
-/// The servers with these numbers, alive in the pool.
+/// Returns these servers as alive gossip members.
 fn alive(numbers: std::ops::RangeInclusive<u8>) -> Vec<Member> {
     numbers.map(|number| server(number, 0)).collect()
 }
@@ -154,7 +154,7 @@ fn a_guest_of_a_single_server_does_not_become_a_vote_that_can_kill_the_cluster()
     let servers = [voter(1), learner(2)];
     let known = Known::new(&alive(1..=2), &servers).close(2, LONG);
     assert_eq!(known.plan(), Plan::default());
-    // With a third server both votes are worth something.
+    // With a third server, both votes add fault tolerance.
     let servers = [voter(1), learner(2), learner(3)];
     let known = Known::new(&alive(1..=3), &servers).close(2, LONG);
     let waits = known.plan();
@@ -261,7 +261,7 @@ fn no_leave_takes_the_majority_from_the_voters_that_are_alive() {
     let plan = known.plan();
     assert_eq!(plan.change, None);
     assert!(plan.refused[0].contains("s2 stays a voter"), "{plan:?}");
-    // A learner is none of them.
+    // A learner does not count towards the majority.
     let servers = [voter(1), learner(2), voter(3)];
     let known = Known::new(&members, &servers).silent(2, LONG);
     assert_eq!(known.change(), remove(&[2]));
@@ -278,7 +278,7 @@ fn a_rebuilt_machine_enters_as_new_and_replaces_its_dead_namesake() {
         ..peer(9)
     };
     let members = [server(1, 0), server(2, 0), rebuilt];
-    // The old one answers: somebody else has taken its name.
+    // The old server responds, so another machine has taken its name.
     let known = Known::new(&members, &voters(1..=3));
     let known = known.answers(9, place.clone(), ClusterRelation::Free, false);
     let plan = known.plan();
@@ -289,7 +289,7 @@ fn a_rebuilt_machine_enters_as_new_and_replaces_its_dead_namesake() {
         known.change(),
         Some(Change::AddLearner(id(9), place.clone()))
     );
-    // It votes first: at no time there are two voters only.
+    // The new server is promoted first, so there are never only two voters.
     let with_new = |voter| {
         let new = Server {
             id: id(9),
@@ -327,7 +327,7 @@ fn a_voter_moves_once_it_has_proven_at_the_new_place_who_it_is() {
         assert_eq!(plan.change, None, "{standing:?}");
         assert!(plan.refused[0].contains("s2 keeps its place"), "{plan:?}");
     }
-    // The true server answers through somebody else: it speaks of its own place.
+    // The real server responds through a relay, and reports its own address.
     let mut relayed = known();
     let identity = Identity {
         peer: peer(2),

@@ -1,8 +1,9 @@
-//! Gives each check an id of its own where several services ask for one and the same.
+//! Gives each check a unique ID when several services ask for the same one.
 //!
-//! Over HTTP the newest registration has the id that it asks for, since the service reports under
-//! it; the check that had it goes on as `service:<id>:<n>`. In files the check that is there already
-//! keeps the id, else the one whose service comes first by id, and the others are named so.
+//! Over HTTP, the latest registration gets the ID, since its service sends TTL updates under it.
+//! The check that had the ID moves to `service:<id>:<n>`. Among files, an existing check keeps the
+//! ID, or else the check of the service whose ID sorts first; the others are renamed in the same
+//! way.
 //!
 //! **Invariant**: no service loses a check because another service registers one.
 
@@ -19,14 +20,14 @@ use super::{Arc, Core};
 
 type Checks = BTreeMap<CheckId, CheckDefinition>;
 
-/// A check that goes on under another id.
+/// The move of a check to another ID.
 #[derive(Debug)]
 pub(super) struct Move {
     pub(super) from: CheckId,
     pub(super) to: CheckId,
 }
 
-/// The first of the ids `service:<id>:1`, `:2` … that is free.
+/// Returns the first free ID among `service:<id>:1`, `:2` …
 fn own_id(service: &ServiceId, taken: impl Fn(&CheckId) -> bool) -> Result<CheckId, NameError> {
     let ids = (1_u32..).map(|number| format!("service:{service}:{number}").parse::<CheckId>());
     // An id that is too long ends the search.
@@ -35,8 +36,8 @@ fn own_id(service: &ServiceId, taken: impl Fn(&CheckId) -> bool) -> Result<Check
 }
 
 impl Core {
-    /// Which checks must go on under another id before `checks` are put in place: those of other
-    /// services that have one of their ids, and those that gave up one of these ids earlier.
+    /// Returns the moves that must precede adding `checks`: other services' checks give up the
+    /// requested IDs, and checks that lost one of these IDs earlier get it back.
     pub(super) fn moves(&self, checks: &Checks) -> Result<Vec<Move>, NameError> {
         let (mut moves, mut back) = (Vec::new(), Vec::new());
         let (mut new, displaced) = (BTreeSet::new(), self.moved_checks(checks));
@@ -54,7 +55,7 @@ impl Core {
                 let from = id.clone();
                 moves.push(Move { from, to });
             }
-            // The service may have given up this id earlier: its check returns.
+            // If the service lost this ID earlier, its check moves back.
             let own = service.and_then(|service| displaced.get(&(service, id)));
             if let Some(from) = own.filter(|from| !checks.contains_key(*from)) {
                 let (from, to) = (from.clone(), id.clone());
@@ -65,8 +66,8 @@ impl Core {
         Ok(moves)
     }
 
-    /// The checks in place that go on under another id, by service and the id that they were
-    /// registered with; of the services of `checks`.
+    /// Returns the current IDs of the moved checks of the services in `checks`, keyed by service
+    /// and requested ID.
     fn moved_checks<'a>(
         &'a self,
         checks: &'a Checks,
@@ -87,7 +88,7 @@ impl Core {
         moved
     }
 
-    /// The check of `service` that was registered as `asked` and goes on under another id.
+    /// Returns the current ID of the check of `service` that requested the given ID and was moved.
     fn moved_check(&self, service: &ServiceId, asked: &CheckId) -> Option<CheckId> {
         let mut own = self.state.checks_of(service).into_iter();
         own.find(|id| {
@@ -96,7 +97,8 @@ impl Core {
         })
     }
 
-    /// What the disk must have of `moves`, but for the ids that the new registration takes.
+    /// Returns the records to persist for `moves`, except for the IDs that the new registration
+    /// takes.
     pub(super) fn move_records<'a>(
         &'a self,
         moves: &'a [Move],
@@ -111,7 +113,7 @@ impl Core {
         })
     }
 
-    /// Lets a check go on under another id, with its status and output.
+    /// Moves a check to another ID, keeping its status and output.
     pub(super) fn move_check(&mut self, now: Instant, Move { from, to }: &Move) {
         let Some(before) = self.state.check(from).cloned() else {
             return;
@@ -144,7 +146,7 @@ impl Core {
     }
 }
 
-/// The definition of a check that goes on as `to`: it remembers the id that was asked for.
+/// Returns the definition of a check that moves to `to`. It records the ID that was requested.
 fn moved(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDefinition {
     let definition = CheckDefinition::clone(&local.definition);
     let asked = definition.id.clone().unwrap_or_else(|| from.clone());
@@ -154,17 +156,17 @@ fn moved(local: &LocalCheck, from: &CheckId, to: &CheckId) -> CheckDefinition {
     }
 }
 
-/// The owner of each check id in a set of files.
+/// Assigns check IDs within a set of files.
 #[derive(Debug, Default)]
 pub(super) struct FileIds {
-    /// Ids that are given, with the service that has them; `None` for checks of the node.
+    /// The assigned IDs and their services; `None` for node checks.
     given: BTreeMap<CheckId, Option<ServiceId>>,
-    /// Ids that the definitions ask for, with those that they have instead.
+    /// The requested IDs, each with its replacement if it has one.
     asked: BTreeMap<(CheckId, Option<ServiceId>), Option<CheckId>>,
 }
 
 impl FileIds {
-    /// A check of the files asks for `id`. One of the node always has it.
+    /// Records that a check in the files requests `id`. A node check always gets it.
     pub(super) fn ask(&mut self, id: &CheckId, service: Option<&ServiceId>) {
         self.asked.insert((id.clone(), service.cloned()), None);
         if service.is_none() {
@@ -172,8 +174,8 @@ impl FileIds {
         }
     }
 
-    /// The id that a check of `service` has: the one that it asks for, unless that is another's.
-    /// The definition of a check with another id remembers the one that was asked for.
+    /// Assigns an ID to a check of `service`: the requested one, unless that is taken. If it gets
+    /// another, its definition records the requested ID.
     pub(super) fn give(
         &mut self,
         core: &Core,
@@ -203,14 +205,14 @@ impl FileIds {
         Ok((id, check))
     }
 
-    /// Whether a check of the files has `id`, or asks for it.
+    /// Returns whether a check in the files has or requests `id`.
     fn is_wanted(&self, id: &CheckId) -> bool {
         let mut asked = self.asked.range((id.clone(), None)..);
         self.given.contains_key(id) || asked.next().is_some_and(|((asked, _), _)| asked == id)
     }
 
-    /// Whether `id` belongs to a check of another service or of the node, in these files or over
-    /// HTTP. A check that is there already keeps its id, in whatever order the files come.
+    /// Returns whether `id` belongs to a check of the node or of another service, from these files
+    /// or from HTTP. An existing check keeps its ID regardless of the order of the files.
     fn is_taken(&self, core: &Core, id: &CheckId, service: &ServiceId) -> bool {
         if let Some(owner) = self.given.get(id) {
             return owner.as_ref() != Some(service);

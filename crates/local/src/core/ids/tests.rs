@@ -5,7 +5,7 @@ use crate::kept::Record;
 use crate::{CheckDefinition, ServiceDefinition};
 use herald_types::Status;
 
-/// `id of service: status` of every check.
+/// Returns `id of service: status` for every check.
 fn owners(fixture: &Fixture) -> Vec<String> {
     let checks = fixture.core.state().checks().map(|local| &local.check);
     checks
@@ -16,7 +16,7 @@ fn owners(fixture: &Fixture) -> Vec<String> {
         .collect()
 }
 
-/// Files with these services, each with one TTL check of this id.
+/// Returns files with these services, each with one TTL check of the given ID.
 fn files(services: &[(&str, &str)]) -> FileDefinitions {
     let services = services.iter().map(|(id, check)| Placed {
         place: "services.json:1".into(),
@@ -67,7 +67,7 @@ fn a_reload_that_adds_a_service_with_a_taken_check_id_leaves_the_old_check() {
     fixture.load(&files(&[("a", "api"), ("b", "api")])).unwrap();
     let expected = ["api of b: passing", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
-    // Alone again, the newer service has the id that it asks for, with its own status.
+    // Once alone, the newer service gets its requested ID and keeps its own status.
     fixture.report("service:a:1", Status::Warning, "").unwrap();
     fixture.load(&files(&[("a", "api")])).unwrap();
     assert_eq!(owners(&fixture), ["api of a: warning"]);
@@ -110,13 +110,13 @@ fn the_newest_registration_has_the_id_and_the_older_service_keeps_its_check() {
     register(&mut fixture, "b");
     let expected = ["api of b: critical", "service:a:1 of a: passing"];
     assert_eq!(owners(&fixture), expected);
-    // Without reports of its own, the older one is found out.
+    // The older check receives no more updates, so it expires.
     fixture.pass_time(50);
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.pass_time(11);
     let expected = ["api of b: passing", "service:a:1 of a: critical"];
     assert_eq!(owners(&fixture), expected);
-    // Registered again, it has its id again.
+    // Registering it again returns the ID.
     register(&mut fixture, "a");
     let expected = ["api of a: critical", "service:b:1 of b: passing"];
     assert_eq!(owners(&fixture), expected);
@@ -133,20 +133,20 @@ fn a_file_whose_check_id_is_taken_over_http_keeps_its_check() {
         .unwrap();
     let expected = ["api of b: critical", "service:a:1 of a: passing"];
     assert_eq!(owners(&fixture), expected);
-    // It is still the files': the disk has the other one alone.
+    // It still belongs to the files, so only the other check is persisted.
     let kept = fixture.core.all_registrations();
     let checks = kept.iter().filter_map(|record| match record {
         Record::Check(id, _) => Some(id.as_str()),
         _ => None,
     });
     assert_eq!(checks.collect::<Vec<_>>(), ["api"]);
-    // The files still ask for the id, and so they do after a restart.
+    // The files still request the ID, also after a restart.
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);
     fixture.restart();
     fixture.load(&definitions).unwrap();
     assert_eq!(owners(&fixture), expected);
-    // Once it is free, the check has it, with its own status.
+    // Once the ID is free, the check gets it back and keeps its status.
     fixture
         .core
         .deregister_service(&"b".parse().unwrap())
@@ -164,7 +164,7 @@ fn a_check_that_was_kept_for_a_service_of_a_file_is_not_lost_to_another_service(
     fixture.core.register_check(fixture.now, added).unwrap();
     fixture.report("api", Status::Passing, "").unwrap();
     fixture.restart();
-    // Its service is there only once the files are read, and they ask for its id, too.
+    // Its service only exists once the files are loaded, and they request the same ID.
     definitions
         .services
         .append(&mut files(&[("a", "api")]).services);
@@ -198,7 +198,7 @@ fn a_check_id_over_http_is_not_taken_by_a_file() {
     fixture.load(&definitions).unwrap();
     let expected = ["api of a: critical", "service:b:1 of b: critical"];
     assert_eq!(owners(&fixture), expected);
-    // The node's own checks have their ids in any case.
+    // Node checks always get their requested IDs.
     definitions.checks = vec![alone("api", None)];
     fixture.load(&definitions).unwrap();
     let expected = [

@@ -1,9 +1,8 @@
-//! What is to be kept on disk of a change, and how a start takes it up again.
+//! Decides what to persist for each change, and restores it at startup.
 //!
-//! A registration is planned first, as the records that the disk must have before it is carried
-//! out. All else that changes (what checks say, tags that others set, services that were removed
-//! for being critical too long, entries that files took over) is remembered by id and written a
-//! little later.
+//! A registration is first planned as the records that must be on disk before it is applied. All
+//! other changes are tracked by ID and written shortly afterwards: check results, adopted tags,
+//! services removed for being critical too long, and entries that files took over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,31 +18,32 @@ use super::super::error::{RegisterError, UnknownCheck, UnknownService};
 use super::super::kept::{DiskContent, Record, SavedHealth};
 use super::{Core, ServiceMaintenance, ends_at_registration};
 
-/// The name under which a drain is stored once it is to end with its hold. Earlier builds can read that,
-/// unlike a new kind of record.
+/// The name under which an expiring drain is stored. Unlike a new record type, this is readable by
+/// earlier builds.
 const EXPIRING_DRAIN: &str = "Expiring Service Drain";
 
-/// Ids of what the disk may have otherwise, and what a start has yet to take up.
+/// The IDs whose journal records may be out of date, and the data still to be restored after
+/// startup.
 #[derive(Debug, Default)]
 pub(super) struct DiskBacklog {
-    /// Whether there is a disk to keep anything on.
+    /// Whether there is a journal.
     on: bool,
     services: BTreeSet<ServiceId>,
     checks: BTreeSet<CheckId>,
     states: BTreeSet<CheckId>,
-    /// Grows with every change of a state.
+    /// Incremented on every change of a check state.
     count: u64,
-    /// What checks said before the restart that are not registered yet.
+    /// The saved results of checks that have not been registered again yet.
     said: BTreeMap<CheckId, SavedReport>,
-    /// Checks of services that only files define.
+    /// Checks that are waiting for a service that only the files define.
     waiting: BTreeMap<CheckId, Arc<CheckDefinition>>,
 }
 
-/// What a check said before the restart.
+/// The last result of a check before the restart.
 #[derive(Clone, Debug)]
 pub(super) struct SavedReport {
     pub(super) report: Report,
-    /// Until when it need not say it again, by what the wall clock says now.
+    /// When the result expires, according to the current wall clock.
     pub(super) until: Option<Instant>,
 }
 
@@ -68,17 +68,17 @@ impl DiskBacklog {
         }
     }
 
-    /// What a check said before the restart, once.
+    /// Takes the result that a check had before the restart.
     pub(super) fn said(&mut self, id: &CheckId) -> Option<SavedReport> {
         self.said.remove(id)
     }
 
-    /// Whether a check waits under this id for its service.
+    /// Returns whether a check with this ID is waiting for its service.
     pub(super) fn waits(&self, id: &CheckId) -> bool {
         self.waiting.contains_key(id)
     }
 
-    /// Whether a check of another service waits under this id for that service.
+    /// Returns whether a check with this ID is waiting for a service other than `service`.
     pub(super) fn waits_for_another(&self, id: &CheckId, service: &ServiceId) -> bool {
         let waiting = self.waiting.get(id);
         waiting.is_some_and(|check| check.service_id.as_ref() != Some(service))
@@ -86,8 +86,8 @@ impl DiskBacklog {
 }
 
 impl Core {
-    /// Takes up what was found on the disk; from now on changes are remembered. `wall` is the time
-    /// since the epoch. What may not be registered any more is told and left out.
+    /// Restores the journal's contents and starts tracking changes. The `Duration` is the
+    /// wall-clock time since the epoch. Entries that are no longer allowed are logged and skipped.
     pub(crate) fn restore(&mut self, now: Instant, wall: Duration, found: DiskContent) {
         let said = found
             .states
@@ -109,13 +109,15 @@ impl Core {
         for (id, check) in found.checks {
             self.restore_check(now, id, check);
         }
+        // Enable tracking last, so that the restored entries are not written again.
         self.keeping.on = true;
     }
 
-    /// The files have been read: what waits for a service of theirs has it now, or never will.
+    /// Completes the restore once the files are loaded: each waiting check now has its service, or
+    /// is dropped.
     pub(super) fn end_restore(&mut self, now: Instant) {
         for (id, check) in std::mem::take(&mut self.keeping.waiting) {
-            // The file's own check of this id goes before.
+            // A check with this ID from the files takes precedence.
             if self.state.check(&id).is_none() {
                 self.restore_check(now, id, check);
             }
@@ -142,7 +144,7 @@ impl Core {
                 return;
             }
         }
-        // Registrars sync again when an agent has restarted.
+        // Restart the hold time, because registrars resync after an agent restart.
         self.hold_drain(now, &id);
         if definition.mechanism == Mechanism::Maintenance && *definition.name == *EXPIRING_DRAIN {
             if !self.is_held(&id) {
@@ -155,7 +157,7 @@ impl Core {
         self.put_check(now, id, definition, service.flatten().as_ref());
     }
 
-    /// Everything that is kept of registrations.
+    /// Returns the records of all persisted registrations.
     pub(crate) fn all_registrations(&self) -> Vec<Record> {
         let services = self.state.services.keys();
         let checks = self.state.checks().map(|local| &local.check.id);
@@ -166,7 +168,7 @@ impl Core {
             .collect()
     }
 
-    /// Everything that is kept of what checks say.
+    /// Returns the records of all check states.
     pub(crate) fn all_states(&self, now: Instant, wall: Duration) -> Vec<Record> {
         let ids = self.state.checks().map(|local| &local.check.id);
         ids.map(|id| self.state_record(id, now, wall))
@@ -174,13 +176,13 @@ impl Core {
             .collect()
     }
 
-    /// Whether anything is to be written.
+    /// Returns whether anything needs to be written.
     pub(crate) fn has_changes(&self) -> bool {
         let keeping = &self.keeping;
         !(keeping.services.is_empty() && keeping.checks.is_empty() && keeping.states.is_empty())
     }
 
-    /// Takes the registrations that have changed since the last time.
+    /// Takes the registrations that changed since the last call.
     pub(crate) fn take_registrations(&mut self) -> Vec<Record> {
         let services = std::mem::take(&mut self.keeping.services);
         let checks = std::mem::take(&mut self.keeping.checks);
@@ -189,19 +191,20 @@ impl Core {
         services.chain(checks).collect()
     }
 
-    /// Takes what checks have said since the last time, with the count of changes until now.
+    /// Takes the check states that changed since the last call, and returns the change count so
+    /// far.
     pub(crate) fn take_states(&mut self, now: Instant, wall: Duration) -> (Vec<Record>, u64) {
         let states = std::mem::take(&mut self.keeping.states);
         let states = states.iter().map(|id| self.state_record(id, now, wall));
         (states.collect(), self.keeping.count)
     }
 
-    /// Counts what checks have said since the start.
+    /// Returns the number of check state changes since startup.
     pub(crate) fn states_count(&self) -> u64 {
         self.keeping.count
     }
 
-    /// Remembers again what could not be written.
+    /// Marks records as unsaved again after a failed write.
     pub(crate) fn put_back(&mut self, records: &[Record]) {
         for record in records {
             match record {
@@ -213,8 +216,8 @@ impl Core {
         }
     }
 
-    /// Compares what the disk has by now with what came of it: mostly the same, which then need
-    /// not be written again.
+    /// Compares written records with the state after applying them. Those that match, as most do,
+    /// need not be written again.
     pub(crate) fn settle(&mut self, records: &[Record]) {
         for record in records {
             match record {
@@ -288,7 +291,8 @@ impl Core {
     }
 }
 
-/// What each change needs on the disk before it is carried out. The errors are those of the change.
+/// The records that each change must persist before it is applied. Each method fails when the
+/// change would.
 impl Core {
     pub(crate) fn plan_service(
         &self,

@@ -1,4 +1,4 @@
-//! What configuration files define, and define differently later.
+//! Tests of loading and reloading definitions from configuration files.
 
 use herald_health::{Mechanism, Settings};
 use herald_types::CheckType;
@@ -13,7 +13,7 @@ fn placed<T>(place: &str, definition: T) -> Placed<T> {
     }
 }
 
-/// Services by id, each with TTL checks of these ids and times.
+/// Returns services with these IDs, each with TTL checks of the given IDs and TTLs.
 fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
     let services = list.iter().map(|(id, checks)| {
         let checks = checks.iter().map(|(id, seconds)| ttl(id, *seconds));
@@ -29,7 +29,7 @@ fn services(list: &[(&str, &[(&str, u64)])]) -> FileDefinitions {
     }
 }
 
-/// A check that stands by itself.
+/// Returns a standalone check.
 fn alone(id: &str, service: Option<&str>) -> Placed<CheckDefinition> {
     let definition = CheckDefinition {
         service_id: service.map(|id| id.parse().unwrap()),
@@ -90,7 +90,7 @@ fn checks_that_stand_by_themselves_have_no_type() {
     assert_eq!(type_of(&fixture, "own"), CheckType::Ttl);
     assert_eq!(type_of(&fixture, "node"), CheckType::Unknown);
     assert_eq!(type_of(&fixture, "extra"), CheckType::Unknown);
-    // Registered over HTTP it has one again.
+    // Registering it over HTTP gives it a type again.
     fixture
         .core
         .register_check(fixture.now, ttl("node", 10))
@@ -125,7 +125,7 @@ fn what_is_defined_as_before_is_not_touched() {
     fixture.pass_time(6);
     fixture.load(&definitions).unwrap();
     assert!(fixture.told().is_empty());
-    // Its time to live has not begun anew either.
+    // Its TTL has not restarted either.
     fixture.pass_time(5);
     assert_eq!(fixture.checks(), ["c critical TTL expired"]);
 }
@@ -163,7 +163,7 @@ fn what_was_registered_over_http_stays() {
     fixture.load(&services(&[("w2", &[])])).unwrap();
     assert_eq!(fixture.service_ids(), ["w1", "w2"]);
     assert_eq!(fixture.checks(), ["added critical", "c critical"]);
-    // Gone from the files, a service takes all its checks with it.
+    // A service that is removed from the files takes all of its checks with it.
     fixture.load(&FileDefinitions::default()).unwrap();
     assert_eq!(fixture.service_ids(), ["w1"]);
     assert_eq!(fixture.checks(), ["c critical"]);
@@ -270,7 +270,7 @@ fn of_definitions_with_equal_ids_the_last_counts() {
     definitions.checks = vec![alone("two", None), alone("two", Some("a"))];
     fixture.load(&definitions).unwrap();
     assert_eq!(fixture.service_ids(), ["A"]);
-    // The service's own check and the one that stands alone are one; the node's is another.
+    // The nested check and the service's standalone one are the same check; the node's is another.
     assert_eq!(fixture.checks(), ["service:A:1 critical", "two critical"]);
     let two = fixture.core.state().check(&"two".parse().unwrap()).unwrap();
     assert_eq!(two.check.service_id, None);
@@ -287,7 +287,7 @@ fn limits_count_what_there_would_be_in_the_end() {
     fixture
         .load(&services(&[("a", &[("c", 10)]), ("b", &[("d", 10)])]))
         .unwrap();
-    // All others: at no time are there more than two.
+    // Replacing all of them is allowed, since there are never more than two.
     fixture
         .load(&services(&[("e", &[("x", 10)]), ("f", &[("y", 10)])]))
         .unwrap();
@@ -334,7 +334,7 @@ mod arbitrary {
 
     use super::*;
 
-    /// What happens at an agent, with the numbers of services.
+    /// An action at the agent, with the numbers of the services involved.
     #[derive(Clone, Debug)]
     enum Event {
         Load(BTreeSet<u8>),
@@ -371,7 +371,7 @@ mod arbitrary {
             events in proptest::collection::vec(event(), 0..20)
         ) {
             let mut fixture = Fixture::new();
-            // What is there, and which of it belongs to the files.
+            // The services that exist, and those of them that the files own.
             let (mut present, mut of_files) = (BTreeSet::new(), BTreeSet::new());
             for event in events {
                 match event {

@@ -18,10 +18,10 @@ fn seconds(count: u64) -> Duration {
 
 mod files;
 
-/// What the wall clock says when a test begins.
+/// The wall-clock time at the start of a test.
 pub(super) const WALL: Duration = Duration::from_secs(1_000_000);
 
-/// The same agent after a restart; the wall clock has moved on from [`WALL`] to `wall`.
+/// Returns the same agent after a restart, with the wall clock advanced from [`WALL`] to `wall`.
 pub(super) fn restarted(core: &Core, now: Instant, wall: Duration) -> Core {
     let mut found = DiskContent::default();
     let records = core.all_registrations().into_iter();
@@ -81,7 +81,7 @@ impl Fixture {
         self.core.report(self.now, &id.parse().unwrap(), report)
     }
 
-    /// Ends the agent and starts it again, before it has read its files.
+    /// Restarts the agent, without loading its files.
     pub(super) fn restart(&mut self) {
         self.core = restarted(&self.core, self.now, WALL);
     }
@@ -91,7 +91,7 @@ impl Fixture {
         self.core.tick(self.now);
     }
 
-    /// `id status output` of every check.
+    /// Returns `id status output` for every check.
     pub(super) fn checks(&self) -> Vec<String> {
         let show = |check: &Check| format!("{} {} {}", check.id, check.status, check.output);
         let checks = self.core.state().checks();
@@ -100,7 +100,7 @@ impl Fixture {
             .collect()
     }
 
-    /// Ids that the catalog is to be told about since the last call.
+    /// Takes the IDs that were marked for syncing since the last call.
     pub(super) fn told(&mut self) -> Vec<String> {
         let pending = self.core.pending().take();
         let services = pending.services.iter().map(ToString::to_string);
@@ -293,7 +293,7 @@ fn a_drain_holds_for_its_time_against_the_same_instance() {
         assert!(!is_drained(&agent));
     }
 
-    // A second drain forgets the registration, and outlasts its hold.
+    // A second drain clears the earlier registration, so it outlasts its hold time.
     drain(&mut agent);
     agent.register("web", &[]);
     drain(&mut agent);
@@ -307,7 +307,7 @@ fn a_drain_holds_for_its_time_against_the_same_instance() {
     agent.register("web", &[]);
     assert!(is_drained(&agent));
 
-    // A restart begins the hold anew, and remembers that the drain ends with it.
+    // A restart restarts the hold time, and the drain still ends with it.
     agent.restart();
     assert!(is_drained(&agent));
     agent.pass_time(30);

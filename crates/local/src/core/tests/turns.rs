@@ -1,11 +1,11 @@
-//! When checks run, and what becomes of their results.
+//! Tests of when checks run and how their results are handled.
 
 use herald_health::Settings;
 
 use super::*;
 use crate::turns::Weight;
 
-/// A TCP check of every so many seconds.
+/// Returns a TCP check with the given interval in seconds.
 fn tcp(id: &str, target: &str, interval: u64) -> CheckDefinition {
     let settings = Settings {
         tcp: target.to_owned(),
@@ -30,17 +30,17 @@ fn alias(id: &str, service: &str) -> CheckDefinition {
 }
 
 impl Fixture {
-    /// Ids of the runs that are to start, in order.
+    /// Takes the runs that are ready to start, in order, and returns their IDs and numbers.
     fn started(&mut self) -> Vec<(String, u64)> {
         let mut started = Vec::new();
         while let Some(start) = self.core.take_turn(Weight::Light) {
             started.push((start.turn.id.to_string(), start.turn.number));
-            // The test ends it; its stop signal is not looked at.
+            // The test finishes the run itself and ignores its cancellation token.
         }
         started
     }
 
-    /// Lets `count` seconds pass one by one; after how many of them the check was started.
+    /// Advances time by `count` seconds, one at a time. Returns the seconds at which a run started.
     fn runs_in(&mut self, count: u64) -> Vec<u64> {
         let mut at = Vec::new();
         for second in 1..=count {
@@ -108,10 +108,10 @@ fn the_first_result_is_told_at_once_and_later_outputs_late() {
             .end_run(agent.now, &check(&id), number, Some(report));
         agent.told()
     };
-    // Critical before and after: only the reason is new.
+    // The status stays critical; only the output is new.
     assert_eq!(run(&mut agent, "refused"), ["a"]);
     assert_eq!(run(&mut agent, "no route"), [] as [&str; 0]);
-    // Another target is another check, whose first result is new again.
+    // A new target makes it a different check, whose first result is synced immediately again.
     agent.register("web", &[tcp("a", "127.0.0.1:2", 10)]);
     agent.told();
     assert_eq!(run(&mut agent, "timeout"), ["a"]);
@@ -129,7 +129,7 @@ fn no_more_than_fifty_checks_a_second_run_before_their_turns() {
         agent.pass_time(1);
         runs.push(agent.started().len());
     }
-    // A few have their first turn by now.
+    // A few checks also reach their first scheduled run.
     assert!(
         runs.iter().all(|count| (50..=53).contains(count)),
         "{runs:?}"
@@ -144,7 +144,7 @@ fn turns_are_spread_over_the_interval() {
         let definition = tcp(&id, "127.0.0.1:1", 10);
         agent.core.register_check(agent.now, definition).unwrap();
     }
-    // In the first interval some run at once besides.
+    // In the first interval, some checks also run early.
     for second in 0..10 {
         agent.pass_time(1);
         let started = agent.started();
@@ -219,7 +219,7 @@ fn a_result_of_what_a_check_was_before_is_not_shown() {
     assert!(start.turn.stop.is_cancelled(), "nobody waits for it");
     agent.end("a", start.turn.number, Status::Passing);
     assert_eq!(agent.checks(), ["a critical"]);
-    // At once, and in its turn.
+    // Once immediately, and once on schedule.
     assert_eq!(agent.runs_in(10).len(), 2);
     assert_eq!(agent.checks(), ["a passing ran"]);
 }

@@ -1,8 +1,8 @@
-//! One line of a file: what changes together, with a checksum before it.
+//! One line of a journal: a checksum followed by the records that change together.
 //!
-//! `0a1b2c3d [{"service":{…}},{"check":{…}}]`: eight hexadecimal digits of the CRC-32C of what
-//! follows the space. The text has no line break of its own, so that the lines after a damaged one
-//! are found again.
+//! In `0a1b2c3d [{"service":{…}},{"check":{…}}]`, the eight hexadecimal digits are the CRC-32C of
+//! everything after the space. The JSON contains no line breaks, so reading can resume after a
+//! damaged line.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -16,28 +16,28 @@ use herald_types::{CheckId, Service, ServiceId};
 use super::super::definition::CheckDefinition;
 use super::shape::{self, Object};
 
-/// One entry that is kept, or is no longer.
+/// A persisted entry, or its removal.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Record {
     /// A service, without its checks.
     Service(Arc<Service>),
-    /// A check, whose definition has no id.
+    /// A check. The ID is stored beside the definition.
     Check(CheckId, Arc<CheckDefinition>),
-    /// A service is gone, and its checks with it.
+    /// A service was removed, together with its checks.
     NoService(ServiceId),
-    /// A check is gone.
+    /// A check was removed.
     NoCheck(CheckId),
-    /// What a check said last.
+    /// The last result of a check.
     State(CheckId, SavedHealth),
-    /// It is not known any more.
+    /// The saved result of a check was removed.
     NoState(CheckId),
 }
 
-/// What is known of a check's health.
+/// The persisted result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SavedHealth {
     pub(crate) report: Report,
-    /// Since the epoch, on the wall clock: until when a TTL check need not report again.
+    /// When a TTL check expires, as wall-clock time since the epoch.
     pub(crate) until: Option<Duration>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) enum LineError {
     Value(#[from] Problem),
 }
 
-/// Appends the line of `records`.
+/// Appends `records` to the buffer as one line.
 pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
     let mut text = Vec::with_capacity(512);
     text.push(b'[');
@@ -71,7 +71,7 @@ pub(super) fn write(records: &[Record], line: &mut Vec<u8>) {
     line.push(b'\n');
 }
 
-/// Reads a line, without its end.
+/// Parses a line, given without its newline.
 pub(super) fn read(line: &[u8]) -> Result<Vec<Record>, LineError> {
     let (sum, rest) = line.split_at_checked(8).ok_or(LineError::Checksum)?;
     let text = rest.strip_prefix(b" ").ok_or(LineError::Checksum)?;

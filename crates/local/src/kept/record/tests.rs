@@ -119,7 +119,7 @@ proptest! {
     #[test]
     fn arbitrary_octets_are_refused_or_read(line in any::<Vec<u8>>()) {
         drop(read(&line));
-        // The same with the right checksum, so that what is behind it is reached.
+        // Repeat with a valid checksum, to reach the parser behind it.
         let mut summed = format!("{:08x} ", crc32c::crc32c(&line)).into_bytes();
         summed.extend_from_slice(&line);
         drop(read(&summed));
@@ -133,7 +133,7 @@ proptest! {
         line.pop();
         let place = place.index(line.len());
         line[place] ^= 1_u8 << bit;
-        // A digit of the checksum means the same in upper case.
+        // Flipping the case of a checksum digit does not change its value.
         prop_assert!(read(&line).map_or(true, |found| found == records));
     }
 }

@@ -1,5 +1,4 @@
-//! openraft's own tests of a log, over both backends, with the least state machine
-//! that they need.
+//! Runs openraft's storage test suite on both backends, with a minimal state machine.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -28,7 +27,7 @@ impl Default for Peer {
     }
 }
 
-/// Knows how far it has come, and who the servers are.
+/// A state machine that tracks only the applied index and the membership.
 #[derive(Clone, Default)]
 struct Position {
     applied: Option<LogIdOf<Types>>,

@@ -1,4 +1,4 @@
-//! Kills, full disks and damaged files. Children are this test program once more.
+//! Tests of kills, full disks and corrupt files. Child processes run this same test binary.
 
 #![expect(clippy::print_stdout, reason = "what a child says is read")]
 
@@ -20,8 +20,8 @@ const DIRECTORY: &str = "HERALD_TEST_LOG";
 /// The test that acts as the child process when [`DIRECTORY`] is set.
 const THIS: &str = "raft::log_store::tests::faults::what_was_acknowledged_survives_a_kill";
 
-/// Appends with 16 in flight, and prints each index that is acknowledged, until it is killed or the
-/// disk fails; then the error.
+/// Appends with 16 writes in flight and prints each acknowledged index, until it is killed or a
+/// write fails. Then prints the error.
 async fn run_as_child(directory: &str) {
     let tasks = Tasks::new();
     let mut log = LogStore::open(Some(Path::new(directory)), &tasks).unwrap();
@@ -45,7 +45,7 @@ async fn run_as_child(directory: &str) {
     let mut condition = log.condition();
     let failed = condition.wait_for(|now| *now != Condition::Open).await;
     assert!(matches!(&*failed.unwrap(), Condition::Failed(_)));
-    // It can be opened again by the same process.
+    // The same process can reopen the log.
     let again = append(&mut log, vec![command(1, 0, 1)]).await.unwrap_err();
     println!("later {again}");
     drop(log);
@@ -66,7 +66,7 @@ fn start(directory: &Directory, shell: &str) -> Child {
     command.spawn().unwrap()
 }
 
-/// The last index that a child's line acknowledges.
+/// Parses the index that a line of the child's output acknowledges.
 fn acknowledged(line: &str) -> Option<u64> {
     let (_, index) = line.split_once("acknowledged ")?;
     index.parse().ok()
@@ -89,7 +89,7 @@ async fn what_was_acknowledged_survives_a_kill() {
             .nth(lines);
         child.kill().unwrap();
         child.wait().unwrap();
-        // What it said before the kill counts as well.
+        // Also count what it printed just before the kill.
         last = told.filter_map(|line| acknowledged(&line)).last().or(last);
         let last = last.unwrap();
         let tasks = Tasks::new();
@@ -106,7 +106,7 @@ async fn what_was_acknowledged_survives_a_kill() {
 #[tokio::test]
 async fn a_write_that_fails_ends_the_log_and_loses_nothing() {
     let directory = Directory::new();
-    // The shell's unit is 512 or 1,024 octets: some megabytes.
+    // The shell's unit is 512 or 1,024 bytes, so the limit is a few megabytes.
     let child = start(&directory, "trap '' XFSZ; ulimit -f 6000;");
     let output = child.wait_with_output().unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
@@ -121,12 +121,12 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing() {
     let entries = all(&mut log).await;
     let last = last.unwrap();
     assert!(entries.len() as u64 > last, "{} of {last}", entries.len());
-    // There is room again: it goes on.
+    // Without the limit, the log accepts writes again.
     let next = entries.len() as u64;
     append(&mut log, vec![command(1, next, 10)]).await.unwrap();
 }
 
-/// A closed log of 300 entries.
+/// Creates and closes a log of 300 entries, and returns the file's content.
 async fn made(directory: &Directory) -> Vec<u8> {
     let tasks = Tasks::new();
     let mut log = open(directory, &tasks);
@@ -183,7 +183,7 @@ async fn damage_anywhere_is_refused_or_harmless() {
             }
         }
     }
-    // Most pages are of earlier transactions, and free.
+    // Most pages are free, left over from earlier transactions.
     assert!(refused > 2, "{refused} of 40");
 }
 
@@ -245,7 +245,7 @@ async fn what_was_committed_is_known_after_a_kill() {
     let entries = (0..5).map(|index| command(1, index, 8)).collect();
     append(&mut log, entries).await.unwrap();
     log.save_committed(Some(position(1, 3))).await.unwrap();
-    // As after kill -9: what no transaction has written is not in the log.
+    // Copy the files as kill -9 would leave them, without anything that no transaction has written.
     let image = Directory::new();
     fs::create_dir_all(&image.0).unwrap();
     for entry in fs::read_dir(&directory.0).unwrap() {

@@ -1,4 +1,4 @@
-//! The log of format 1 as a file that every later build must read.
+//! A golden log file in format 1, which every later build must be able to read.
 //!
 //! It is never overwritten: a new format gets a file of its own beside it. If the file is missing,
 //! the test writes it and fails.

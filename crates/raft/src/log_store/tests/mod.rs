@@ -1,4 +1,4 @@
-//! The log on both backends: what it keeps, what it refuses, and what it survives.
+//! Tests of the log on both backends: what it stores, rejects and survives.
 
 mod conformance;
 mod faults;
@@ -25,7 +25,7 @@ use super::record::{RecordError, decode_entry, encode_entry};
 use super::{Condition, LogStore, OpenError};
 use crate::types::{Peer, Proposal, ServerId, Types};
 
-/// A directory of its own, gone with this.
+/// A temporary directory, removed on drop.
 pub(super) struct Directory(pub(super) PathBuf);
 
 impl Directory {
@@ -179,7 +179,7 @@ async fn entries_that_left_memory_are_read_from_disk() {
     assert_eq!(all(&mut log).await, commands(0..1_000));
     let read = log.try_get_log_entries(3..=990).await.unwrap();
     assert_eq!(read, commands(3..991));
-    // And what replaces them is what is read.
+    // After truncation, reads return the replacement entries.
     log.truncate_after(Some(position(1, 499))).await.unwrap();
     let replaced = vec![command(2, 500, 10), command(2, 501, 10)];
     append(&mut log, replaced.clone()).await.unwrap();
@@ -231,7 +231,7 @@ async fn a_committed_position_reaches_the_disk_by_itself() {
     close(log).await;
     let mut log = open(&directory, &tasks);
     assert_eq!(log.read_committed().await.unwrap(), Some(position(1, 1)));
-    // One beyond the log's end cannot be applied from the log.
+    // A commit index beyond the end of the log is clamped to it.
     log.save_committed(Some(position(1, 9))).await.unwrap();
     assert_eq!(log.read_committed().await.unwrap(), Some(position(1, 2)));
 }
@@ -295,7 +295,7 @@ async fn what_is_committed_ends_with_the_log() {
     let (directory, tasks) = (Directory::new(), Tasks::new());
     for (beyond, known) in [
         (position(2, 900), Some(position(2, 1))),
-        // Another leader's: whether it kept what is here, nobody knows.
+        // Another leader's commit index: it may not have kept these entries.
         (position(1, 900), None),
         (position(9, 900), None),
         (position(9, 1), None),
@@ -325,12 +325,12 @@ impl LogStore {
         Self::open_in(claim, recent_max, tasks)
     }
 
-    /// What the keeper of snapshots had kept here.
+    /// Returns the stored snapshot record.
     fn snapshot_record(&self) -> Option<Bytes> {
         self.shared().look(|log| log.facts.snapshot.clone())
     }
 
-    /// Keeps `record` for the keeper of snapshots; returns once that lasts.
+    /// Persists `record` as the snapshot record, returning once it is durable.
     ///
     /// # Errors
     /// The disk fails, or has failed.

@@ -1,4 +1,4 @@
-//! Random changes, with restarts between, against a plain map.
+//! Compares the log with a plain map under random changes and restarts.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +76,7 @@ impl Model {
                 log.truncate_after(kept).await.unwrap();
             }
             Step::Purge { count } => {
-                // Beyond the end as well, as after a snapshot of another server.
+                // Also purge past the end, as after installing another server's snapshot.
                 let upto = position(self.term, self.first() + count);
                 self.entries = self.entries.split_off(&(upto.index + 1));
                 self.purged = Some(upto);
@@ -108,7 +108,8 @@ impl Model {
         assert_eq!(state.last_purged_log_id, self.purged);
         assert_eq!(state.last_log_id, self.last());
         assert_eq!(log.read_vote().await.unwrap(), self.vote);
-        // What is committed ends with the log; beyond it, only one leader's entries bear each other out.
+        // The commit index is limited to the log. Beyond its end, it counts only if the same leader
+        // wrote both.
         let committed = match (self.committed, self.last()) {
             (Some(told), Some(last)) if told.index <= last.index && told <= last => Some(told),
             (Some(told), Some(last)) if told.leader_id == last.leader_id => Some(last),

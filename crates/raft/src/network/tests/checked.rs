@@ -1,5 +1,5 @@
-//! Messages that are whole, and that no server would send: each ends the connection, and nothing is
-//! handed on.
+//! Well-formed messages that no correct server would send. Each closes the connection without
+//! reaching the node.
 
 use openraft::entry::RaftEntry as _;
 
@@ -9,7 +9,8 @@ use crate::network::message::{self, Envelope, Request, Response};
 
 type Entries = AppendEntriesRequest<Types>;
 
-/// What comes back for a request on a connection for that purpose; `None` if it is hung up.
+/// Sends a request on a new connection with this purpose. Returns `None` if the connection is
+/// closed.
 async fn asked(world: &World, purpose: Purpose, body: Request) -> Option<Response> {
     let mut connection = stranger(world).await;
     let mut octets = message::put_first(VERSION, &hello(purpose)).unwrap();
@@ -26,7 +27,7 @@ async fn asked(world: &World, purpose: Purpose, body: Request) -> Option<Respons
     Some(message::read::<Envelope<Response>>(&frame).unwrap().body)
 }
 
-/// Each is a violation, and is not handed on.
+/// Asserts that each request counts as a violation and does not reach the node.
 async fn are_refused(purpose: Purpose, requests: Vec<Request>) {
     let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
     for (number, request) in (1..).zip(requests) {
@@ -58,7 +59,7 @@ fn damaged() -> Bytes {
     octets.into()
 }
 
-/// A frame of a kind that this release knows, whose body is none.
+/// Returns a command of a known kind with an invalid body.
 fn misread() -> Bytes {
     let mut out = vec![1, 0, 0, 0, 1, 0, 0, 0, 9];
     let checksum = crc32c::crc32c(&out);
@@ -112,7 +113,7 @@ async fn numbers_that_nobody_counts_to_are_refused() {
     let terms = [u64::MAX, (1 << 62) + 1];
     let mut signs = Vec::new();
     for before in [false, true] {
-        // A candidate takes along whoever believes it.
+        // Voters adopt a candidate's term, so its limit is lower.
         let request = VoteRequest::new(vote_of((1 << 16) + 1), None);
         signs.push(Request::Vote { request, before });
     }
@@ -185,7 +186,7 @@ async fn who_is_far_behind_catches_up() {
     let (term, index) = (1 << 40, 1 << 50);
     for (newest, term, index) in [
         (Newest { term, index }, term + (1 << 32), index + (1 << 40)),
-        // That is far, but it has nothing that could be mistaken.
+        // Very far ahead, but an empty server has no state to protect.
         (Newest::default(), term, 1 << 40),
     ] {
         let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
@@ -261,11 +262,11 @@ async fn logs_that_cannot_be_are_refused() {
         })
     };
     let logs = vec![
-        // Later than who sends it.
+        // Newer than the sender.
         with(|request| request.entries[2] = blank(2, 7)),
         with(|request| request.prev_log_id = at(2, 4)),
         with(|request| request.leader_commit = at(2, 4)),
-        // Leaders that go back.
+        // Leaders that decrease.
         later(|request| request.entries[0] = blank_ent::<Types>(2, LEADER, 5)),
         later(|request| request.leader_commit = Some(log_id::<Types>(2, LEADER, 6))),
         later(|request| {
@@ -274,7 +275,7 @@ async fn logs_that_cannot_be_are_refused() {
             }
             request.leader_commit = Some(log_id::<Types>(1, LEADER, 900));
         }),
-        // Not one behind the other.
+        // Not contiguous.
         with(|request| drop(request.entries.remove(1))),
         with(|request| request.prev_log_id = None),
         with(|request| request.prev_log_id = at(1, 5)),

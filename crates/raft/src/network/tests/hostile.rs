@@ -1,11 +1,11 @@
-//! Strangers, servers of other clusters and versions, and those that go silent.
+//! Tests with unknown peers, servers of other clusters and versions, and peers that go silent.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::network::message;
 
-/// A connection that has said nothing but its first octet.
+/// Opens a connection and sends only its protocol byte.
 pub(super) async fn stranger(world: &World) -> TcpStream {
     let mut connection = TcpStream::connect(world.address).await.unwrap();
     connection.write_u8(herald_rpc::octet::RAFT).await.unwrap();
@@ -21,7 +21,7 @@ pub(super) fn hello(purpose: Purpose) -> Hello {
     }
 }
 
-/// What the follower says to a first message, until it hangs up or welcomes.
+/// Sends a handshake and returns the follower's response.
 pub(super) async fn answer(connection: &mut TcpStream, octets: &[u8]) -> Welcome {
     connection.write_all(octets).await.unwrap();
     let mut prefix = [0; 4];
@@ -34,10 +34,10 @@ pub(super) async fn answer(connection: &mut TcpStream, octets: &[u8]) -> Welcome
     }
 }
 
-/// Waits until the other side has hung up.
+/// Waits until the peer closes the connection.
 pub(super) async fn hung_up(connection: &mut TcpStream) {
     let mut rest = Vec::new();
-    // Whether it ends or is reset does not matter.
+    // A clean close and a reset both count.
     drop(connection.read_to_end(&mut rest).await);
 }
 
@@ -136,7 +136,7 @@ async fn a_peer_that_vanishes_amid_a_snapshot_leaves_nothing_behind() {
     let welcome = answer(&mut connection, &octets).await;
     assert!(matches!(welcome, Welcome::Accepted { .. }));
     drop(connection);
-    // The next one is whole.
+    // The next snapshot arrives intact.
     let mut client = world.client().await;
     let snapshot = Snapshot {
         meta: meta(),
@@ -193,7 +193,7 @@ async fn whoever_says_hello_alone_decides_nothing() {
     let welcome = answer(&mut connection, &octets).await;
     assert!(matches!(welcome, Welcome::Accepted { cluster: None, .. }));
     assert_eq!(world.node.cluster(), None);
-    // A leader gives it a part of its log.
+    // A leader sends it part of its log.
     let mut world = world;
     let mut client = world.client().await;
     let beat = client.append_entries(sign_of_life(), option()).await;
@@ -202,7 +202,7 @@ async fn whoever_says_hello_alone_decides_nothing() {
     let appended = client.append_entries(entries(1..=1, 1), option()).await;
     assert_eq!(appended.unwrap(), AppendEntriesResponse::Success);
     assert_eq!(world.node.cluster(), Some(CLUSTER));
-    // Who has said hello before is out of place now.
+    // The earlier connection now belongs to the wrong cluster.
     let mut octets = Vec::new();
     let (number, body) = (1, message::Request::Append(entries(2..=2, 1)));
     message::put(&mut octets, &message::Envelope { number, body }).unwrap();
@@ -259,7 +259,7 @@ async fn nobody_else_is_this_server() {
     world.refused(Refusal::Target).await;
 }
 
-/// Connections with invented ids until no more are taken.
+/// Opens connections with made-up ids until one is rejected.
 async fn crowd(world: &World) -> Vec<TcpStream> {
     let mut crowd = Vec::new();
     for id in 100..400 {
@@ -291,7 +291,7 @@ async fn invented_ids_give_no_further_places_and_take_none_of_servers() {
     drop(crowd);
 }
 
-/// Serves one end of a pipe, so that only the clock of the test runs.
+/// Connects through an in-memory pipe, so that the test can pause time.
 pub(super) async fn piped(world: &World, purpose: Purpose) -> tokio::io::DuplexStream {
     let (mut ours, theirs) = tokio::io::duplex(1 << 20);
     let metrics = Metrics::new();
@@ -385,7 +385,7 @@ proptest! {
             drop(connection.write_all(&octets).await);
             drop(connection.shutdown().await);
             hung_up(&mut connection).await;
-            // It goes on for others.
+            // The server still serves other connections.
             let ask = world.network.ask();
             prop_assert!(ask.is_in_cluster(world.address).await.unwrap());
             prop_assert!(world.tasks.stop(Duration::from_secs(5)).await);

@@ -1,7 +1,7 @@
-//! Both sides over loopback sockets: the network as openraft uses it, and a node that
-//! keeps what it was told.
+//! Tests of both sides over loopback sockets: the network as openraft uses it, and a node that
+//! records what it receives.
 //!
-//! Long, since every purpose of a connection is tried on the same two nodes.
+//! Long, because every connection purpose is tested on the same two nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read as _;
@@ -48,7 +48,7 @@ const LEADER: ServerId = ServerId(1);
 const FOLLOWER: ServerId = ServerId(2);
 const CLUSTER: u128 = 77;
 
-/// The follower, at this address.
+/// Returns the follower's name with this address.
 fn follower(address: SocketAddr) -> Peer {
     Peer {
         name: "follower".to_owned(),
@@ -56,21 +56,21 @@ fn follower(address: SocketAddr) -> Peer {
     }
 }
 
-/// A node that keeps what it was told.
+/// A node that records what it receives.
 struct Node {
     cluster: Mutex<Option<u128>>,
-    /// Index of the first entry of each request, in the order in which they were handed on.
+    /// The first index of each append request, in the order received.
     appended: Mutex<Vec<u64>>,
-    /// Requests with entries are answered while this is open.
+    /// Requests with entries are answered only while this is `true`.
     open: watch::Sender<bool>,
     begun: watch::Sender<usize>,
     installed: Mutex<Option<Vec<u8>>>,
     newest: Mutex<Newest>,
-    /// The term that an outdated leader is told.
+    /// The term reported to an outdated leader.
     higher: Mutex<u64>,
-    /// Whether whoever connects comes from where other servers are.
+    /// Whether every peer counts as having a member's address.
     is_member: Mutex<bool>,
-    /// What it takes for its own name and address.
+    /// The name and address that the node reports for itself.
     peer: Mutex<Peer>,
 }
 
@@ -195,7 +195,7 @@ impl Answers for Node {
     }
 }
 
-/// A follower that listens, and a leader's network that knows where.
+/// A listening follower, and a leader's network that knows its address.
 struct World {
     node: Arc<Node>,
     address: SocketAddr,
@@ -238,7 +238,7 @@ impl World {
         self.network.new_client(FOLLOWER, &peer).await
     }
 
-    /// Waits until as many connections were refused for that.
+    /// Waits until a connection has been rejected for this reason.
     async fn refused(&self, refusal: Refusal) {
         let counted = async {
             while self.counts.refusals(refusal) == 0 {
@@ -251,7 +251,7 @@ impl World {
     }
 }
 
-/// Takes connections as the port of servers does.
+/// Accepts connections as the server port does.
 async fn listen(handler: Arc<dyn ConnectionHandler>, tasks: &Tasks) -> SocketAddr {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
@@ -291,7 +291,7 @@ fn meta() -> SnapshotMetaOf<Types> {
     }
 }
 
-/// The stored form of a command that removes so many nodes.
+/// Returns an encoded command that deregisters this many nodes.
 fn command(nodes: usize) -> Bytes {
     named(&"n".repeat(60), nodes)
 }
@@ -305,7 +305,7 @@ fn named(node: &str, times: usize) -> Bytes {
     stored::encode(&Command::new(0, vec![Operation::Deregister(node); times]))
 }
 
-/// A command of a later release, with a body of so many octets.
+/// Returns a command from a newer release, with a body of the given size.
 fn later(octets: usize) -> Bytes {
     let mut out = vec![1, 0, 0xff, 0xff];
     out.extend(u32::try_from(octets).unwrap().to_le_bytes());
@@ -319,7 +319,7 @@ fn option() -> RPCOption {
     RPCOption::new(Duration::from_secs(20))
 }
 
-/// Entries of these indexes, each with a command of about so many octets.
+/// Returns an append request for these indexes, each with a command of about the given size.
 fn entries(indexes: std::ops::RangeInclusive<u64>, octets: usize) -> AppendEntriesRequest<Types> {
     let previous = indexes.start().checked_sub(1);
     let command = later(octets);
@@ -375,7 +375,7 @@ async fn every_message_finds_its_answer() {
 async fn followers_ask_the_leader() {
     let world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
     let ask = world.network.ask();
-    // More than goes into one message.
+    // More than fits in one message.
     let large = command(14_000);
     let length = large.len() as u64;
     assert!(length > 800_000, "{length}");
@@ -417,7 +417,7 @@ async fn entries_are_on_their_way_before_the_first_answer_and_keep_their_order()
     let mut appended = client.stream_append(input, option()).await.unwrap();
     let mut begun = world.node.begun.subscribe();
     let all = async {
-        // As many as may be, while none has its answer.
+        // Wait for the maximum number in flight, none of them answered.
         drop(begun.wait_for(|count| *count == 64).await);
         world.node.open.send_replace(true);
         std::future::pending::<()>().await;
@@ -521,7 +521,7 @@ async fn a_snapshot_is_given_up_when_that_is_asked_for() {
         .await;
     assert!(given_up.unwrap_err().to_string().contains("enough"));
     assert!(world.node.installed.lock().unwrap().is_none());
-    // The next one begins anew.
+    // The next transfer starts from the beginning.
     let never = std::future::pending();
     client
         .full_snapshot(vote(1), snapshot(), never, option())
@@ -557,7 +557,7 @@ async fn a_founder_is_voted_for_and_binds_nobody_by_that() {
     let request = VoteRequest::new(candidate(1), None);
     client.vote(request, option()).await.unwrap();
     assert_eq!(world.node.cluster(), None);
-    // For a while it is not free for others.
+    // For a while, it is not available to other clusters.
     let other = Network::new(
         LEADER,
         watch::channel(Some(CLUSTER + 1)).1,
@@ -599,7 +599,7 @@ async fn a_server_that_comes_back_is_reached_again() {
     let mut client = world.client().await;
     let request = || VoteRequest::new(candidate(1), None);
     client.vote(request(), option()).await.unwrap();
-    // Another program has its old address; gossip, here the log, knows the new one.
+    // The server restarts at a new address, which the log supplies here in place of gossip.
     let tasks = Tasks::new();
     let handler = handler(
         FOLLOWER,

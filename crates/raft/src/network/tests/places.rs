@@ -1,12 +1,12 @@
-//! Servers that are not where the log has them, and strangers who say that they are one.
+//! Tests with servers that have moved from their address in the log, and with impostors.
 
 use super::*;
 use crate::{ClusterRelation, Identity};
 
-/// Long, so that its octets are in no message by chance.
+/// Long enough that its bytes cannot appear in a message by chance.
 const SECRET: u128 = 0x1234_5678_9abc_def0_0fed_cba9_8765_4321;
 
-/// Gossip that has every server at one address.
+/// Gossip that reports one address for every server.
 struct Gossip(SocketAddr);
 
 impl Peers for Gossip {
@@ -15,7 +15,7 @@ impl Peers for Gossip {
     }
 }
 
-/// A network of the leader, which hears such gossip.
+/// Returns a leader's network whose gossip reports the given address.
 fn misled(world: &World, told: SocketAddr) -> Network {
     let (cluster, metrics) = (watch::channel(Some(SECRET)).1, Metrics::new());
     Network::new(
@@ -28,13 +28,13 @@ fn misled(world: &World, told: SocketAddr) -> Network {
     )
 }
 
-/// An address at which nobody listens.
+/// Returns an address that nothing listens on.
 async fn nowhere() -> SocketAddr {
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
     socket.local_addr().unwrap()
 }
 
-/// Whether the follower, which the log has at `known`, gives its vote.
+/// Returns whether the follower, at the given address in the log, grants its vote.
 async fn votes(network: &mut Network, known: SocketAddr) -> bool {
     let mut client = network.new_client(FOLLOWER, &follower(known)).await;
     let request = VoteRequest::new(candidate(1), None);
@@ -45,7 +45,7 @@ async fn votes(network: &mut Network, known: SocketAddr) -> bool {
 async fn a_server_is_found_where_gossip_has_it_once_it_has_proven_who_it_is() {
     let world = World::new(Some(SECRET), Some(SECRET)).await;
     let mut network = misled(&world, world.address);
-    // Another one may pass on what the true server says of itself, which is at another address.
+    // The peer could be relaying the proof of the real server, which has another address.
     assert!(!votes(&mut network, nowhere().await).await);
     *world.node.peer.lock().unwrap() = follower(world.address);
     assert!(votes(&mut network, nowhere().await).await);
@@ -59,7 +59,7 @@ async fn who_is_named_by_gossip_alone_hears_nothing_of_the_cluster() {
     let (heard, mut told) = tokio::sync::mpsc::channel(1);
     world.tasks.spawn(async move {
         while let Ok((mut connection, _)) = socket.accept().await {
-            // One octet for the protocol, four for the length, then the first message.
+            // One byte for the protocol, four for the length, then the handshake.
             let mut octets = vec![0; 5];
             connection.read_exact(&mut octets).await.unwrap();
             let length = u32::from_be_bytes(octets[1..].try_into().unwrap());
@@ -73,7 +73,7 @@ async fn who_is_named_by_gossip_alone_hears_nothing_of_the_cluster() {
     let secret = postcard::to_stdvec(&SECRET).unwrap();
     let hello = told.recv().await.unwrap();
     assert!(!hello.windows(secret.len()).any(|part| part == secret));
-    // Where the log has the server it is reached all the same.
+    // The server is still reachable at its address in the log.
     assert!(votes(&mut network, world.address).await);
 }
 

@@ -1,4 +1,4 @@
-//! The same inside TLS, through the port of servers itself.
+//! Tests of the network over TLS, through the real server port listener.
 
 use std::fs;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use super::*;
 
 const SERVERS: &str = "server.dc1.consul";
 
-/// Answers no call.
+/// A service that rejects every call.
 struct Nothing;
 
 impl Service for Nothing {
@@ -25,7 +25,7 @@ impl Service for Nothing {
     }
 }
 
-/// The real listener, which takes TLS alone.
+/// Starts the real listener, accepting only TLS.
 pub(super) fn listen(handler: Arc<dyn ConnectionHandler>, tls: Tls, tasks: &Tasks) -> SocketAddr {
     let config = Config {
         bind: SocketAddr::from(([127, 0, 0, 1], 0)),
@@ -47,7 +47,7 @@ pub(super) fn listen(handler: Arc<dyn ConnectionHandler>, tls: Tls, tasks: &Task
     address
 }
 
-/// Certificates of one authority, in a directory that goes with the test.
+/// A certificate authority in a temporary directory.
 struct Authority {
     directory: PathBuf,
     issuer: CertifiedIssuer<'static, KeyPair>,

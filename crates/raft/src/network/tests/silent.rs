@@ -1,4 +1,4 @@
-//! Snapshots of which one side hears no more while the other is there: in time that stands still.
+//! Tests, with paused time, of snapshot transfers that stall while the peer stays connected.
 
 use tokio::io::DuplexStream;
 
@@ -11,11 +11,11 @@ use crate::network::link::Link;
 use crate::network::message::{self, Envelope, Octets, Request, Response};
 use crate::network::send;
 
-/// Longest wait for one part of a snapshot, on either side.
+/// Timeout for one snapshot chunk, on either side.
 const PART: Duration = Duration::from_secs(30);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Says something and waits for the answer.
+/// Sends a request and waits for its response.
 async fn ask(connection: &mut DuplexStream, number: u64, body: Request) -> Response {
     let mut octets = Vec::new();
     message::put(&mut octets, &Envelope { number, body }).unwrap();
@@ -41,7 +41,7 @@ async fn a_snapshot_that_does_not_go_on_is_thrown_away_and_the_next_one_is_taken
         let kept = ask(&mut connection, number, part()).await;
         assert!(matches!(kept, Response::SnapshotPart), "{kept:?}");
     }
-    // That its sender is there does not count.
+    // Pings from the sender do not extend the timeout.
     for number in 5..15 {
         tokio::time::sleep(PART / 10).await;
         let there = ask(&mut connection, number, Request::Ping).await;
@@ -57,7 +57,7 @@ async fn a_snapshot_that_does_not_go_on_is_thrown_away_and_the_next_one_is_taken
     assert!(matches!(begun, Response::SnapshotPart), "{begun:?}");
 }
 
-/// A server that says that it is there, and of a snapshot no more than that it may begin.
+/// A server that answers pings and the start of a snapshot, but never acknowledges a chunk.
 async fn speechless(connection: DuplexStream) {
     let (reading, mut writing) = tokio::io::split(connection);
     let mut reading = FrameReader::new(reading, FRAME_OCTETS_MAX);
@@ -110,7 +110,7 @@ async fn signs_of_life_alone_hold_no_place_however_they_come() {
         octets
     };
     let start = clock::now();
-    // A part of the next one always follows: no pause is between two.
+    // Always send the start of the next ping too, so that the reader is never between messages.
     let mut rest = ping(1);
     for number in 2_u64.. {
         let next = ping(number);

@@ -1,10 +1,10 @@
-//! When a stream of entries opens its connection.
+//! Tests of when an append stream opens its connection.
 
 use openraft::errors::RPCError;
 
 use super::*;
 
-/// A world whose follower has gone.
+/// Returns a fixture whose follower is not listening.
 async fn deserted() -> World {
     let mut world = World::new(Some(CLUSTER), Some(CLUSTER)).await;
     let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();

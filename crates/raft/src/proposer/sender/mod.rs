@@ -1,8 +1,9 @@
-//! The other end of the queue: gathers commands into batches, and gives them to the leader.
+//! The consumer of the proposal queue: collects commands into batches and passes them to the
+//! leader.
 //!
-//! The cost of a batch (a sync of three disks, and some twenty hand-overs between threads of three
-//! servers) does not depend on its length. So few are under way at once: what comes meanwhile is the
-//! next one. A single command never waits.
+//! The cost of a batch (syncs on three disks, and about twenty hand-offs between threads on three
+//! servers) does not depend on its length. So few batches are in flight at once, and whatever
+//! arrives meanwhile forms the next. A lone command never waits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,14 +24,14 @@ use crate::peer::AskError;
 use crate::status::Role;
 use crate::types::ServerId;
 
-/// Batches that may be on their way at once, to all leaders together.
+/// Maximum batches in flight, to all current and former leaders together.
 const BATCHES_MAX: usize = 64;
-/// Batches of this server in the log that are not applied yet, while it leads.
+/// Maximum unapplied batches in the log while this server is the leader.
 const HERE_MAX: usize = 1;
-/// Batches on their way to another server that leads. More than one, so that the next is there when
-/// that server takes it.
+/// Maximum batches in flight to a remote leader. More than one, so that the next has arrived when
+/// the leader is ready for it.
 const THERE_MAX: usize = 4;
-/// Longest wait, after another server has carried a command out, until it is applied here too.
+/// After another server has applied a command, the maximum wait for it to be applied locally.
 pub const APPLIED_HERE: Duration = Duration::from_millis(100);
 
 type Outcomes = Vec<Result<Outcome, SubmitError>>;
@@ -38,15 +39,15 @@ type Outcomes = Vec<Result<Outcome, SubmitError>>;
 pub(super) struct Sender {
     core: Core,
     batch_length_max: usize,
-    /// The leader when the last batch went.
+    /// The leader when the last batch was sent.
     leader: Option<ServerId>,
-    /// How often that has changed.
+    /// Incremented at each change of leader.
     epoch: u64,
-    /// Batches that are under way to that leader.
+    /// The number of batches in flight to that leader.
     to_leader: usize,
 }
 
-/// Commands that go to the leader together.
+/// Commands that are sent to the leader together.
 #[derive(Default)]
 struct Batch {
     own: Vec<QueuedCommand>,
@@ -65,7 +66,7 @@ impl Batch {
         self.own.len() + brought.sum::<usize>()
     }
 
-    /// Drops commands whose caller has timed out: it may have retried at another server.
+    /// Drops commands whose caller has timed out, since it may have retried on another server.
     fn forget_gone(&mut self) {
         self.own.retain(|queued| !queued.caller.has_gone());
         self.brought.retain(|brought| !brought.answer.is_closed());
@@ -83,7 +84,7 @@ impl Sender {
         }
     }
 
-    /// Runs until the last proposer is gone.
+    /// Runs until the last proposer is dropped.
     pub(super) async fn run(
         mut self,
         mut queued: mpsc::Receiver<QueuedCommand>,
@@ -105,7 +106,8 @@ impl Sender {
                     continue;
                 }
                 Some(()) = committed.next() => continue,
-                // Batches that are lost with a leader do not keep others from the next one.
+                // Wake at a change of leader, so that batches stuck with the old one do not block
+                // the new one.
                 _ = status.changed() => continue,
                 count = queued.recv_many(&mut batch.own, self.batch_length_max), if takes => {
                     if count == 0 {
@@ -114,7 +116,7 @@ impl Sender {
                 }
                 Some(one) = brought.recv(), if takes => batch.brought.push(one),
             }
-            // Callers that were answered together come back together: let them queue first.
+            // Callers that were answered together return together, so let them queue first.
             tokio::task::yield_now().await;
             self.gather(&mut batch, &mut queued, &mut brought);
             batch.forget_gone();
@@ -127,7 +129,7 @@ impl Sender {
         }
     }
 
-    /// Whether another batch may be under way.
+    /// Returns whether another batch may be sent, resetting the count if the leader has changed.
     fn has_room(&mut self) -> bool {
         let (leader, most) = match self.core.way() {
             Destination::Here => (Some(self.core.id), HERE_MAX),
@@ -142,7 +144,7 @@ impl Sender {
         self.to_leader < most
     }
 
-    /// Takes what else waits.
+    /// Fills the batch with whatever else is queued.
     fn gather(
         &self,
         batch: &mut Batch,
@@ -162,7 +164,8 @@ impl Sender {
     }
 }
 
-/// Gives callers their outcomes, once they find here what they have written.
+/// Returns outcomes to their callers, after waiting briefly for their writes to be readable
+/// locally.
 async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, SubmitError>)>) {
     let index = |(_, result): &(_, Result<Outcome, SubmitError>)| match result {
         Ok(Outcome::Applied { index, .. }) => Some(*index),
@@ -176,7 +179,7 @@ async fn answer(core: &Core, answered: Vec<(Caller, Result<Outcome, SubmitError>
     }
 }
 
-/// Gives a batch to the leader. Followers get the outcomes of their forwarded commands.
+/// Sends a batch to the leader, and returns the outcomes of forwarded commands to their followers.
 async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
     let way = core.way();
     let stays = |it: &mut QueuedCommand| it.caller.leader_only && !matches!(way, Destination::Here);
@@ -199,18 +202,19 @@ async fn send(core: &Core, epoch: u64, mut batch: Batch) -> OwnOutcomes {
             commands.extend(brought.commands);
             reservations.push(brought.reservation);
         } else {
-            // Brought to this server, since it led.
+            // This server is no longer the leader, and never forwards a second time.
             let refused = vec![Err(SubmitError::NotLeading); brought.commands.len()];
             drop(brought.answer.send(refused));
         }
     }
     let count = commands.len();
     let mut results = carry_out(core, way, commands, reservations).await;
+    // Any command without a result has an unknown outcome.
     results.resize(count, Err(SubmitError::Unknown));
     let mut results = results.into_iter();
     let own = callers.into_iter().zip(results.by_ref()).collect();
     for (count, answer) in waiting {
-        // The follower may have given up.
+        // The follower may have timed out.
         drop(answer.send(results.by_ref().take(count).collect()));
     }
     OwnOutcomes { epoch, own }
@@ -240,14 +244,15 @@ async fn carry_out(
     }
 }
 
-/// What another server says of a command. It has done nothing unless it says so, or does not know.
+/// Converts a remote leader's result. An error is retried only if it shows that the command was not
+/// applied.
 fn fate(result: Result<Outcome, ProposeError>) -> Result<Outcome, SubmitError> {
     result.map_err(|error| match error {
         ProposeError::NoLeader
         | ProposeError::Busy { .. }
         | ProposeError::Backlog { .. }
         | ProposeError::NoRoom => SubmitError::NotLeading,
-        // This server has validated the size, so the leader has another limit.
+        // This server has already validated the size, so the leader must have a different limit.
         ProposeError::Deadline { .. } | ProposeError::TooLarge { .. } => SubmitError::Unknown,
     })
 }

@@ -17,7 +17,7 @@ use crate::proposer::ForwardInbox;
 use crate::status::Status;
 use crate::{self as raft, FreshError, Identity, Raft};
 
-/// Tells who was asked, and how much at once. Nobody ever answers.
+/// Records the target and size of each batch, and never responds.
 struct Silent(mpsc::Sender<(ServerId, usize)>);
 
 #[async_trait]
@@ -96,7 +96,7 @@ fn queued() -> (
 async fn what_comes_meanwhile_goes_together_and_to_the_next_leader_at_once() {
     let tasks = Tasks::new();
     let raft = alone(&tasks).await;
-    // Given a leader that has taken as many batches as may be under way.
+    // Given a leader with the maximum number of batches in flight.
     let mut core = raft.node.core.clone();
     let (asked, mut batches) = mpsc::channel(THERE_MAX + 1);
     core.asks = Arc::new(Silent(asked));
@@ -115,7 +115,7 @@ async fn what_comes_meanwhile_goes_together_and_to_the_next_leader_at_once() {
             push().await;
             assert_eq!(batches.recv().await, Some((ServerId(2), 1)));
         }
-        // When more comes, it waits.
+        // When more commands arrive, they wait.
         for _ in 0..3 {
             push().await;
         }
@@ -123,7 +123,7 @@ async fn what_comes_meanwhile_goes_together_and_to_the_next_leader_at_once() {
             tokio::task::yield_now().await;
         }
         assert!(batches.try_recv().is_err());
-        // Then another leader gets it, though the first has not answered.
+        // Then a new leader gets them, although the first has not responded.
         status.send_replace(following(3));
         assert_eq!(batches.recv().await, Some((ServerId(3), 3)));
     };
@@ -186,7 +186,7 @@ async fn everybody_gets_the_outcomes_of_their_own_commands() {
         Ok(Outcome::Applied { index, .. }) => index.0,
         other => panic!("{other:?}"),
     };
-    // Each caller's in their order, and none twice.
+    // Each caller's commands are in order, and none is applied twice.
     assert!(index(&ours[0]) < index(&ours[1]));
     assert!(theirs.is_sorted_by_key(index));
     all.sort_by_key(index);

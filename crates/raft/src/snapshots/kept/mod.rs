@@ -1,5 +1,5 @@
-//! The snapshots that are kept: the newest and the one before it, in `snapshots/` of the data
-//! directory as `<term>-<index>.snapshot`, or in memory.
+//! Stores the two latest snapshots, either in memory or in `snapshots/` in the data directory as
+//! `<term>-<index>.snapshot`.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,16 +16,16 @@ use crate::types::SnapshotMeta;
 
 const SUFFIX: &str = "snapshot";
 const PARTIAL: &str = "partial";
-/// Should the newest be damaged, the one before it and a longer part of the log will do.
+/// If the latest snapshot is corrupt, the previous one and a longer part of the log can replace it.
 const FILES_MAX: usize = 2;
-/// Room that a snapshot leaves to the log.
+/// Disk space that a snapshot must leave free for the log.
 const LOG_OCTETS: u64 = 16 << 20;
-/// Octets of a snapshot that is received, on disk.
+/// Maximum size of a snapshot received to disk.
 const DISK_OCTETS_MAX: u64 = 4 << 30;
-/// Octets of a snapshot that is received, in memory.
+/// Maximum size of a snapshot received into memory.
 const MEMORY_OCTETS_MAX: u64 = 1 << 30;
 
-/// Failure to open the directory of snapshots.
+/// Failure to open the snapshot directory.
 #[derive(Debug, thiserror::Error)]
 #[error("snapshots in {directory}: {source}")]
 pub(crate) struct KeptError {
@@ -33,18 +33,19 @@ pub(crate) struct KeptError {
     source: io::Error,
 }
 
-/// The snapshots of one server. Clones are the same.
+/// A server's snapshots. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct Kept(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     directory: Option<PathBuf>,
-    /// The place of the one that is received.
+    /// The slot of the snapshot being received, if any.
     receiving: Mutex<Weak<Place>>,
     number: AtomicU64,
     files: Mutex<Files>,
-    /// The one that was read before it is installed, so that it is not read twice.
+    /// The snapshot that was verified ahead of its installation, cached so that it is not read
+    /// twice.
     checked: Mutex<Option<LoadedSnapshot>>,
 }
 
@@ -56,21 +57,21 @@ struct Files {
     replaced: Vec<Arc<PathBuf>>,
 }
 
-/// A snapshot that could be read whole.
+/// A snapshot that has been read completely.
 #[derive(Debug)]
 pub(crate) struct LoadedSnapshot {
-    /// What it is a picture of.
+    /// Its last log id and membership.
     pub(crate) meta: SnapshotMeta,
-    /// The picture.
+    /// Its state.
     pub(crate) state: State,
 }
 
 impl Kept {
-    /// Opens the directory (or none: in memory), removes what was left unfinished, and reads the
-    /// newest snapshot that is whole. Blocks on the disk.
+    /// Opens the snapshot directory, or an in-memory store for `None`. Removes unfinished files and
+    /// loads the latest valid snapshot. Blocks on the disk.
     ///
     /// # Errors
-    /// [`KeptError`]; a damaged snapshot is none: it is named in the log and passed over.
+    /// [`KeptError`]. A corrupt snapshot is not an error: it is logged and skipped.
     pub(crate) fn open(
         directory: Option<&Path>,
     ) -> Result<(Self, Option<LoadedSnapshot>), KeptError> {
@@ -90,7 +91,8 @@ impl Kept {
                 remove(&path);
                 continue;
             }
-            // Reading a picture takes seconds, and memory for a whole catalog: once is enough.
+            // Loading a state takes seconds and memory for a whole catalog, so load only the
+            // latest.
             let read = if newest.is_some() {
                 image.head().map(|meta| (meta, None))
             } else {
@@ -115,16 +117,16 @@ impl Kept {
         Ok((kept, newest))
     }
 
-    /// Whether there is room for a snapshot as long as the newest one, and for the log beside it. Where
-    /// the system does not tell, only a try does.
+    /// Checks that the disk has space for a snapshot as large as the latest one, plus a reserve for
+    /// the log. Succeeds if the free space is unknown.
     ///
     /// # Errors
-    /// There is none: the kind is that of a full disk.
+    /// There is not enough space. The kind is that of a full disk.
     pub(crate) fn check_room(&self) -> io::Result<()> {
         let (Some(directory), Some((_, newest))) = (&self.0.directory, self.newest()) else {
             return Ok(());
         };
-        // If somebody has removed that file, a new snapshot is needed all the more.
+        // If that file has been removed, a new snapshot is needed all the more.
         let needed = newest.octets().unwrap_or(0) + LOG_OCTETS;
         let Ok(room) = room(directory) else {
             return Ok(());
@@ -140,19 +142,19 @@ impl Kept {
         Err(io::Error::new(io::ErrorKind::StorageFull, text))
     }
 
-    /// Where a snapshot of this server is written.
+    /// Starts writing a local snapshot.
     ///
     /// # Errors
-    /// The file cannot be made.
+    /// The file cannot be created.
     pub(crate) fn outgoing(&self) -> io::Result<PartialSnapshot> {
         self.partial(None, u64::MAX)
     }
 
-    /// Where a snapshot of another server is written. If that `leads`, it takes the place of an
-    /// unfinished one.
+    /// Starts receiving a snapshot from another server. One from the leader preempts an unfinished
+    /// transfer.
     ///
     /// # Errors
-    /// The file cannot be made, or another one is being received.
+    /// The file cannot be created, or another snapshot is being received.
     pub(crate) fn incoming(&self, leads: bool) -> io::Result<PartialSnapshot> {
         let mut receiving = lock(&self.0.receiving);
         if let Some(other) = receiving.upgrade() {
@@ -189,11 +191,11 @@ impl Kept {
         })
     }
 
-    /// Reads a snapshot that is to be installed, and keeps what it has read until then. Blocks on the
-    /// disk.
+    /// Reads and verifies a snapshot ahead of its installation, and caches the result until then.
+    /// Blocks on the disk.
     ///
     /// # Errors
-    /// [`ImageError`]: it is damaged, newer, or another one than `meta` says.
+    /// [`ImageError`]: the snapshot is corrupt, from a newer release, or does not match `meta`.
     pub(crate) fn check(&self, meta: &SnapshotMeta, image: &Image) -> Result<(), ImageError> {
         let (found, state) = image.read()?;
         let last = meta.last_log_id.map_or(0, |last| last.index);
@@ -204,27 +206,28 @@ impl Kept {
         Ok(())
     }
 
-    /// What [`Kept::check`] has read last, if it is of that position.
+    /// Takes the snapshot cached by [`Kept::check`], if it matches `meta`.
     pub(crate) fn take_checked(&self, meta: &SnapshotMeta) -> Option<LoadedSnapshot> {
         let checked = lock(&self.0.checked).take();
         checked.filter(|checked| checked.meta == *meta)
     }
 
-    /// It was not installed, or is by now.
+    /// Drops the cached snapshot, whether or not it was installed.
     pub(crate) fn forget_checked(&self) {
         *lock(&self.0.checked) = None;
     }
 
-    /// Keeps a whole snapshot as the newest, under its name. Blocks on the disk.
+    /// Stores a complete snapshot as the latest, under its final name. Blocks on the disk.
     ///
     /// # Errors
-    /// The disk is full, or fails: then it is not kept. Safe to retry with the same image.
+    /// The disk is full or failed, and the snapshot is not stored. Safe to retry with the same
+    /// image.
     pub(crate) fn keep(&self, meta: &SnapshotMeta, image: Image) -> io::Result<Image> {
         let image = match (image, &self.0.directory) {
             (Image::Disk(path), Some(directory)) => {
                 let lasting = directory.join(name(meta));
                 match fs::rename(path.as_path(), &lasting) {
-                    // An attempt before has come this far.
+                    // An earlier attempt has already renamed it.
                     Err(error) if error.kind() == io::ErrorKind::NotFound && lasting.exists() => {}
                     renamed => renamed?,
                 }
@@ -237,7 +240,7 @@ impl Kept {
         Ok(image)
     }
 
-    /// Removes a snapshot that was not kept.
+    /// Removes a snapshot that was not persisted.
     pub(crate) fn discard(image: &Image) {
         if let Image::Disk(path) = image
             && path.extension().is_some_and(|end| end == PARTIAL)
@@ -247,7 +250,7 @@ impl Kept {
         }
     }
 
-    /// The newest.
+    /// Returns the latest snapshot.
     pub(crate) fn newest(&self) -> Option<(SnapshotMeta, Image)> {
         lock(&self.0.files).images.last().cloned()
     }
@@ -255,7 +258,7 @@ impl Kept {
 
 impl Files {
     fn add(&mut self, meta: SnapshotMeta, image: Image) {
-        // A snapshot of the same position has taken the other's name.
+        // A snapshot at the same log id has replaced the other's file.
         self.images
             .retain(|(other, _)| other.last_log_id != meta.last_log_id);
         self.images.push((meta, image));
@@ -264,6 +267,7 @@ impl Files {
                 self.replaced.push(path);
             }
         }
+        // Remove a replaced file only once no sender holds it.
         self.replaced.retain(|path| {
             let used = Arc::strong_count(path) > 1;
             if !used {
@@ -280,14 +284,14 @@ fn name(meta: &SnapshotMeta) -> String {
     format!("{term}-{index}.{SUFFIX}")
 }
 
-/// Term and index of a file that has the name of a snapshot.
+/// Parses the index and term, in that order, from a snapshot's file name.
 fn position(path: &Path) -> Option<(u64, u64)> {
     let name = path.file_stem()?.to_str()?;
     let (term, index) = name.split_once('-')?;
     (path.extension()? == SUFFIX).then_some((index.parse().ok()?, term.parse().ok()?))
 }
 
-/// The snapshots in `directory`, newest first, once what was left unfinished is gone.
+/// Removes unfinished files from `directory`, and returns its snapshots, newest first.
 fn found(directory: &Path) -> io::Result<Vec<PathBuf>> {
     fs::create_dir_all(directory)?;
     let mut found = Vec::new();

@@ -4,7 +4,7 @@ use super::*;
 use crate::snapshots::header::tests::meta;
 use crate::snapshots::write;
 
-/// A directory that goes with the test.
+/// A temporary directory, removed on drop.
 struct Directory(PathBuf);
 
 impl Directory {
@@ -91,7 +91,7 @@ fn an_unfinished_one_leaves_nothing_behind() {
     assert!(kept.incoming(false).is_err(), "one at a time");
     drop(incoming);
     assert!(directory.names().is_empty());
-    // Killed while it writes: the file stays until the next start.
+    // If the process is killed mid-write, the file stays until the next start.
     fs::write(directory.0.join("snapshots/7.partial"), b"half").unwrap();
     let (kept, loaded) = directory.open();
     assert!(loaded.is_none());

@@ -1,10 +1,10 @@
-//! Who is refused, and what is bounded.
+//! Tests of rejected connections and resource limits.
 
 use std::sync::atomic::Ordering;
 
 use super::*;
 
-/// Connections refused for a reason.
+/// Returns how many connections were rejected for `reason`.
 fn refused(served: &Served, reason: Refusal) -> u64 {
     served.counts.refused.with([reason.into()]).get()
 }
@@ -20,7 +20,7 @@ async fn connections_that_are_for_nothing_known_are_closed_and_counted() {
         (0x07, Refusal::Octet),
         (octet::SUBSCRIBE, Refusal::Subscribe),
         (0x16, Refusal::Octet),
-        // Nobody serves Raft here.
+        // This listener has no Raft handler.
         (octet::RAFT, Refusal::Octet),
         (0xff, Refusal::Octet),
     ] {
@@ -68,7 +68,7 @@ async fn a_connection_that_does_not_say_what_it_is_for_is_closed_in_time() {
     assert_eq!(started.elapsed().as_secs(), 5);
     assert_eq!(refused(&served, Refusal::Silent), 1);
     drop(served.duplex(b"").await);
-    // Afterwards there is no such limit.
+    // After the protocol byte, a connection may stay idle indefinitely.
     let mut stream = served.duplex(&[octet::CALLS]).await;
     tokio::time::sleep(Duration::from_secs(100_000)).await;
     stream
@@ -123,7 +123,7 @@ async fn a_caller_that_only_waits_with_its_half_closed_is_answered_for_a_while()
 async fn answers_beyond_what_one_address_may_have_are_errors() {
     let served = Served::start(config());
     let mut plain = served.connect(&[octet::CALLS]).await;
-    // Nobody takes these; a fourth one would be more than 64 MiB.
+    // These are never read. A fourth would exceed 64 MiB.
     let mut waiting = Vec::new();
     for _ in 0..3 {
         let mut stream = served.connect(&[octet::CALLS]).await;
@@ -140,7 +140,7 @@ async fn answers_beyond_what_one_address_may_have_are_errors() {
     let expected = response(2, "Test.Large", error, b"\x80");
     assert_eq!(take(&mut plain, expected.len()).await, expected);
     assert_eq!(served.counts.answers_refused.get(), 1);
-    // The connection goes on, and others are answered.
+    // The connection stays open and serves other calls.
     plain
         .write_all(&request(3, "Test.Echo", b"\x05"))
         .await
@@ -173,13 +173,13 @@ async fn one_address_has_so_many_streams_over_its_muxes_and_one_more_is_reset() 
     assert_eq!(next_frame(&mut second).await, (1, RST, 1, vec![]));
     assert_eq!(served.counts.streams_refused.get(), 1);
     assert_eq!(served.counts.streams.get(), 1);
-    // Once the first one is gone there is room.
+    // Closing the first stream frees its permit.
     first.write_all(&frame(1, RST, 1, b"")).await.unwrap();
     served.parked(0).await;
     let echo = request(2, "Test.Echo", b"\x05");
     let mut sequence = 1;
     let answer = loop {
-        // The place is free a moment after the call has ended.
+        // The permit is released shortly after the call ends.
         sequence += 2;
         let call = frame(0, SYN, sequence, &echo);
         second.write_all(&call).await.unwrap();

@@ -1,9 +1,9 @@
-//! What becomes of calls, one after the other and beside each other.
+//! Tests of sequential and concurrent calls.
 
 use super::*;
 use crate::serve::Carrier;
 
-/// A mux with one stream that a request opens.
+/// Opens a mux and sends `requests` on its first stream.
 async fn mux(served: &Served, requests: &[u8]) -> TcpStream {
     let mut stream = served.connect(&[octet::MUX]).await;
     stream.write_all(&frame(0, SYN, 1, requests)).await.unwrap();
@@ -30,7 +30,7 @@ async fn requests_sent_together_are_answered_in_their_order() {
     let mut plain = served.connect(&[octet::CALLS]).await;
     plain.write_all(&requests).await.unwrap();
     assert_eq!(take(&mut plain, responses.len()).await, responses);
-    // And if they come octet by octet.
+    // The same, sent one byte at a time.
     for octet in &requests {
         plain.write_all(&[*octet]).await.unwrap();
     }
@@ -66,7 +66,7 @@ async fn a_call_that_is_none_is_answered_and_ends_its_stream_alone() {
     let served = Served::start(config());
     let error = "rpc: can't find method No.No";
     let mut calls = request(1, "No.No", b"\x80");
-    // Octets after it are not served, nor do they take the answer from the caller.
+    // Later requests are not served, and do not cause the response to be lost.
     calls.extend(request(2, "Test.Echo", b"\x80"));
     let expected = response(1, "No.No", error, b"\x80");
     let mut stream = mux(&served, &calls).await;
@@ -105,7 +105,7 @@ async fn a_request_that_cannot_be_read_or_is_too_long_is_named_and_ends_its_stre
         plain.write_all(&call).await.unwrap();
         assert_eq!(rest(&mut plain).await, expected);
     }
-    // Without a header there is nobody to tell.
+    // Without a valid header, there is no call to respond to.
     let mut plain = served.connect(&[octet::CALLS]).await;
     plain.write_all(b"\xdb\xff\xff\xff\xff").await.unwrap();
     assert_eq!(rest(&mut plain).await, b"");
@@ -118,20 +118,20 @@ async fn calls_end_with_their_stream_mux_and_connection() {
     let mut stream = mux(&served, &park).await;
     stream.write_all(&frame(0, SYN, 3, &park)).await.unwrap();
     served.parked(2).await;
-    // A stream that is reset.
+    // Resetting a stream cancels its call.
     stream.write_all(&frame(1, RST, 1, b"")).await.unwrap();
     served.parked(1).await;
     assert_eq!(served.counts.abandoned.get(), 1);
-    // A peer that has finished may still read.
+    // A peer that has sent FIN may still read.
     stream.write_all(&frame(1, FIN, 3, b"")).await.unwrap();
     let echo = frame(0, SYN, 5, &request(1, "Test.Echo", b"\x05"));
     stream.write_all(&echo).await.unwrap();
     next_frame(&mut stream).await;
     assert_eq!(*served.parked.borrow(), 1);
-    // A mux that ends.
+    // Closing the mux cancels its calls.
     drop(stream);
     served.parked(0).await;
-    // A connection that is reset.
+    // Resetting a connection cancels its call.
     let mut plain = served.connect(&[octet::CALLS]).await;
     plain.write_all(&park).await.unwrap();
     served.parked(1).await;
@@ -167,7 +167,7 @@ async fn a_snapshot_connection_is_answered_once_and_closed() {
     let mut stream = served.connect(&[octet::SNAPSHOT]).await;
     stream.write_all(b"\x81\xa2Op\x00").await.unwrap();
     assert_eq!(rest(&mut stream).await, b"\x92\x01\x81\xa2Op\x00");
-    // What follows the request does not take the answer from the caller.
+    // Data after the request does not cause the response to be lost.
     let mut stream = served.connect(&[octet::SNAPSHOT]).await;
     let archive = [&b"\x81\xa2Op\x01"[..], &vec![0; 1 << 18]].concat();
     stream.write_all(&archive).await.unwrap();
@@ -193,8 +193,8 @@ async fn a_call_that_waits_takes_little_memory() {
     let peer = SocketAddr::from(([127, 0, 0, 1], 1));
     let (source, (_near, far)) = (served.server.source(peer, false), duplex(100));
     let serving = served.server.calls.serve(far, &source, Carrier::Stream);
-    // In all a stream that waits takes this, its request, and what the runtime and the mux need
-    // for it, which is as much again.
+    // A waiting stream costs this future, its request, and about as much again in the runtime and
+    // the mux.
     let octets = size_of_val(&serving);
     assert!(octets < 1_200, "{octets}");
 }

@@ -1,4 +1,4 @@
-//! Connections through real sockets, with a small service; where time matters, through memory.
+//! Listener tests with a small service, over real sockets, or in memory where time matters.
 
 mod bounds;
 mod calls;
@@ -13,15 +13,15 @@ use crate::BoxFuture;
 use crate::codec::{RequestHeader, ResponseHeader};
 use crate::{Call, CallResult, Fault, octet};
 
-/// Longest wait for what must come at once.
+/// Timeout for things that should happen immediately.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// What the recorded server answers to `Status.Leader`.
+/// The recorded server's response to `Status.Leader`.
 const LEADER: &[u8] = b"\xb0127.0.0.81:27300";
 
-/// A service with one method for each way in which calls end.
+/// A service with one method for each way a call can end.
 struct TestService {
-    /// Calls that wait for ever.
+    /// The number of calls that are blocked forever.
     parked: watch::Sender<usize>,
 }
 
@@ -61,7 +61,7 @@ impl Service for TestService {
     }
 }
 
-/// A value as long as `body`, a number of MiB, says.
+/// Returns a value whose size in MiB is the first byte of `body`.
 fn large(body: &[u8]) -> Vec<u8> {
     let length = usize::from(body[0]) << 20;
     let mut value = vec![0xdb];
@@ -83,13 +83,13 @@ fn config() -> Config {
     }
 }
 
-/// A server, with what is needed to watch it.
+/// A running listener, with handles for observing it.
 struct Served {
     address: SocketAddr,
     of_client_max: Arc<AtomicUsize>,
     parked: watch::Receiver<usize>,
     counts: Counts,
-    /// Serves connections that do not come through the socket.
+    /// Serves in-memory connections, which bypass the socket.
     server: Arc<Server>,
     tasks: Tasks,
 }
@@ -122,7 +122,7 @@ impl Served {
         stream
     }
 
-    /// A connection in memory.
+    /// Opens an in-memory connection.
     async fn duplex(&self, first: &[u8]) -> DuplexStream {
         let (near, far) = duplex(1 << 20);
         let server = Arc::clone(&self.server);
@@ -134,7 +134,7 @@ impl Served {
         near
     }
 
-    /// Waits until so many calls wait for ever.
+    /// Waits until `count` calls are parked.
     async fn parked(&mut self, count: usize) {
         let parked = self.parked.wait_for(|parked| *parked == count);
         drop(
@@ -145,7 +145,7 @@ impl Served {
         );
     }
 
-    /// Whether a new connection and a new mux answer.
+    /// Asserts that a call on a new connection succeeds.
     async fn assert_answers(&self) {
         let mut plain = self.connect(&[octet::CALLS]).await;
         plain
@@ -177,7 +177,7 @@ fn response(sequence: u64, method: &str, error: &str, body: &[u8]) -> Vec<u8> {
     octets
 }
 
-/// The next octets.
+/// Reads exactly `count` bytes.
 async fn take(stream: &mut (impl AsyncRead + Unpin), count: usize) -> Vec<u8> {
     let mut octets = vec![0; count];
     let read = tokio::time::timeout(PATIENCE, stream.read_exact(&mut octets));
@@ -185,16 +185,16 @@ async fn take(stream: &mut (impl AsyncRead + Unpin), count: usize) -> Vec<u8> {
     octets
 }
 
-/// What comes until the other end closes, with or without grace.
+/// Reads until the peer closes or resets the connection.
 async fn rest(stream: &mut (impl AsyncRead + Unpin)) -> Vec<u8> {
     let mut octets = Vec::new();
     let read = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut octets));
-    // A connection that is closed with octets unread is reset.
+    // Closing a connection with unread data resets it.
     let _ = read.await.expect("the connection is closed in time");
     octets
 }
 
-/// A frame of a mux.
+/// Encodes a yamux frame.
 fn frame(kind: u8, flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut octets = vec![0, kind];
     octets.extend(flags.to_be_bytes());
@@ -208,10 +208,10 @@ const SYN: u16 = 1;
 const FIN: u16 = 4;
 const RST: u16 = 8;
 
-/// Kind, flags, stream, octets.
+/// Type, flags, stream ID and payload.
 type Frame = (u8, u16, u32, Vec<u8>);
 
-/// The next frame that says something: acknowledgements and windows do not.
+/// Reads the next frame, skipping acknowledgements and window updates.
 async fn next_frame(stream: &mut (impl AsyncRead + Unpin)) -> Frame {
     loop {
         let header = take(stream, 12).await;

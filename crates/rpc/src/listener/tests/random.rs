@@ -1,10 +1,10 @@
-//! Arbitrary octets.
+//! Property tests with arbitrary input.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// A first octet, then octets that are often nearly right.
+/// Generates a protocol byte followed by input that is often almost valid.
 fn conversation() -> impl Strategy<Value = (u8, Vec<Vec<u8>>)> {
     let first = prop_oneof![
         Just(octet::CALLS),
@@ -46,7 +46,7 @@ fn arbitrary_octets_harm_no_other_connection_and_no_other_stream() {
                 let _ = stream.write_all(part).await;
             }
             served.assert_answers().await;
-            // Inside a stream of a mux, beside another one.
+            // The same input on one stream of a mux, next to another stream.
             let mut mux = served.connect(&[octet::MUX]).await;
             let octets = parts.concat();
             mux.write_all(&frame(0, 1, 1, &octets)).await.unwrap();

@@ -1,11 +1,11 @@
-//! Connections as they were recorded between the reference and a client.
+//! Replays connections recorded between Consul and a client.
 
 use serde_json::Value as Json;
 
 use super::*;
 
-/// Transcripts in which the reference ends a connection for what one of its streams does. We end
-/// the stream, so that the next one is answered.
+/// Transcripts in which Consul closes a whole connection because of one stream. herald closes only
+/// that stream, so the next one is answered.
 const DEFECTS: [&str; 2] = [
     "mode 4: RST from client",
     "mode 4: stream opened and FINed without data (1.8.7 drops the whole connection)",
@@ -23,7 +23,7 @@ fn transcripts() -> Vec<(String, Vec<(bool, String)>)> {
     all.iter().map(transcript).collect()
 }
 
-/// Octets from hexadecimal digits; long ones are cut in the recording, with their number.
+/// Decodes hex. The recording truncates long payloads and notes their length; those are padded.
 fn octets(hex: &str) -> Vec<u8> {
     let (hex, length) = match hex.split_once("...") {
         Some((hex, length)) => (hex, length.trim_end_matches('B').parse().unwrap()),
@@ -35,7 +35,7 @@ fn octets(hex: &str) -> Vec<u8> {
     octets
 }
 
-/// Compares what comes with what was recorded.
+/// Asserts that the received bytes match the recording.
 async fn expect(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
     if !mux {
         assert_eq!(take(stream, recorded.len()).await, recorded);
@@ -43,7 +43,7 @@ async fn expect(stream: &mut TcpStream, mux: bool, recorded: &[u8]) {
     }
     let mut recorded = recorded;
     while !recorded.is_empty() {
-        // A window or an acknowledgement at the end says nothing.
+        // Ignore a trailing window update or acknowledgement.
         if recorded.len() == 12 && recorded[1] == 1 && recorded[3] & 0x0c == 0 {
             return;
         }
@@ -57,7 +57,7 @@ async fn replay(served: &Served, name: &str, steps: &[(bool, String)]) {
     let mux = steps[0].1 == "04";
     for (sent, hex) in steps {
         if *sent {
-            // The server may have ended the connection at what came before.
+            // The server may already have closed the connection.
             let _ = stream.write_all(&octets(hex)).await;
         } else if DEFECTS.contains(&name) {
         } else if hex.starts_with('<') {

@@ -1,11 +1,11 @@
-//! The protocol of a mux, without I/O: what frames and holders of streams do to it, and which
-//! frames are due.
+//! The state machine of a mux, without I/O: it handles frames and stream operations, and decides
+//! which frames to send.
 //!
-//! **Invariant**: a stream is in the table as long as it has a holder or the peer is owed a frame
-//! for it; beyond that only the last [`ABANDONED_MAX`] of which we have finished our half.
-//! **Invariant**: unread octets of all streams are bounded together.
-//! **Invariant**: what is due is bounded by the streams, and by what one read of the connection can
-//! ask for beyond [`CONTROL_MAX`].
+//! **Invariant**: a stream stays in the table while it has a handle or a frame to send. Beyond
+//! that, only the last [`ABANDONED_MAX`] half-closed streams remain.
+//! **Invariant**: the total of unread bytes is bounded.
+//! **Invariant**: pending frames are bounded by the number of streams, plus [`CONTROL_MAX`] and
+//! whatever one read of the connection can trigger.
 
 mod sending;
 
@@ -21,72 +21,72 @@ use super::entry::{Entry, OpenPhase, ReleaseAction, Tallies};
 use super::frame::{Flags, Header, Kind, Violation};
 use super::wakes::Wakes;
 
-/// Answers to pings and to streams that are not taken: with more due, nothing is read.
+/// Reading pauses once this many pongs and stream rejections are queued.
 const CONTROL_MAX: usize = 64;
-/// Streams that wait for nothing but the peer's end; of more, the oldest is reset.
+/// Maximum streams that only await the peer's FIN. Beyond this, the oldest is reset.
 const ABANDONED_MAX: usize = 256;
-/// Tables shorter than this are not worth shrinking.
+/// Collections smaller than this are not worth shrinking.
 const SHRINK_MIN: usize = 64;
 
-/// The side that opens streams.
+/// Which side opens streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(super) enum Side {
-    /// The peer: so many at a time.
+    /// The peer opens streams, up to a limit.
     Accepting {
-        /// Most of them; one more is reset.
+        /// Maximum open streams. Further ones are reset.
         streams_max: usize,
     },
-    /// We; what the peer opens is reset.
+    /// We open streams. Any that the peer opens are reset.
     #[default]
     Opening,
 }
 
-/// Octets of one frame.
+/// The payload of the frame being received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Body {
-    /// Whose they are; `None`, they are not kept.
+    /// The stream that receives it, or `None` to discard it.
     pub(super) stream: Option<u32>,
-    /// Octets to come.
+    /// Bytes still to come.
     pub(super) left: u32,
-    /// Whether the peer finishes the stream with them.
+    /// Whether the frame carries FIN.
     pub(super) last: bool,
 }
 
 /// The result of collecting frames to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Output {
-    /// Frames were given.
+    /// Frames were written.
     Some,
-    /// Nothing at the moment.
+    /// There is nothing to send right now.
     Nothing,
-    /// Nothing any more: no opener and no stream is left.
+    /// There will be nothing more: all openers and streams have been dropped.
     Done,
 }
 
-/// A mux.
+/// The state of a mux.
 #[derive(Debug, Default)]
 pub(super) struct State {
     side: Side,
-    /// Unread octets of all streams, at most.
+    /// Maximum unread bytes across all streams.
     unread_max: usize,
     tallies: Tallies,
-    /// Streams that were reset for want of room.
+    /// Counts streams that were reset for exceeding that limit.
     overflows: Counter,
     streams: HashMap<u32, Entry>,
-    /// Streams of which we only wait for the peer's end, oldest first.
+    /// Streams that only await the peer's FIN, oldest first.
     abandoned: VecDeque<u32>,
-    /// Streams with something to send, in turn. May name some that are gone.
+    /// Round-robin queue of streams with something to send. May include removed streams.
     ready: VecDeque<u32>,
     control: VecDeque<Control>,
-    /// Streams that have a holder.
+    /// The number of streams that have a handle.
     held: usize,
-    /// The next stream of ours; `None` if there can be no more.
+    /// The ID of the next stream we open, or `None` if no more can be opened.
     next: Option<u32>,
     /// An opener still exists.
     openers: bool,
-    /// Tokens of our pings.
+    /// The token for our next ping.
     token: u32,
-    /// The token of the ping that was not answered.
+    /// The token of the unanswered ping.
     asked: Option<u32>,
     ended: bool,
     /// The driver's waker, while it has nothing to send.
@@ -95,7 +95,7 @@ pub(super) struct State {
 }
 
 impl State {
-    /// A mux without streams, of which each may fill its window.
+    /// Creates a mux with no streams and no limit on unread bytes beyond each stream's window.
     pub(super) fn new(side: Side) -> Self {
         Self {
             side,
@@ -106,20 +106,20 @@ impl State {
         }
     }
 
-    /// Bounds the unread octets of all streams together; `overflows` counts the streams that are
-    /// reset for it.
+    /// Limits the unread bytes across all streams. `overflows` counts the streams that are reset
+    /// for exceeding the limit.
     pub(super) fn with_unread_max(mut self, octets: usize, overflows: Counter) -> Self {
         self.unread_max = octets;
         self.overflows = overflows;
         self
     }
 
-    /// Takes the wake-ups that have become due.
+    /// Takes the pending wake-ups.
     pub(super) fn take_wakes(&mut self) -> Wakes {
         std::mem::take(&mut self.wakes)
     }
 
-    /// The mux has ended: all streams are void, but what they received can still be read.
+    /// Closes the mux. All streams become unusable, but data already received can still be read.
     pub(super) fn end(&mut self) {
         self.ended = true;
         self.next = None;
@@ -142,7 +142,7 @@ impl State {
         }
         entry.queued = true;
         if self.ready.len() >= 2 * self.streams.len() + SHRINK_MIN {
-            // Mostly streams that are gone.
+            // The queue is mostly removed streams, so rebuild it.
             let queued = self.streams.iter().filter(|(_, entry)| entry.queued);
             self.ready = queued.map(|(stream, _)| *stream).collect();
         } else {
@@ -159,19 +159,19 @@ impl State {
         }
     }
 
-    /// Forgets that a stream waits for the peer's end.
+    /// Removes `stream` from the list of lingering streams.
     fn recall(&mut self, stream: u32) {
         self.abandoned.retain(|other| *other != stream);
     }
 }
 
-/// Frames of the peer.
+/// Handling of the peer's frames.
 impl State {
-    /// Takes the header of a frame. A stream that it opens is added to `opened`.
-    /// Returns the body that follows, if there is one.
+    /// Handles a frame header, adding any stream that it opens to `opened`. Returns the payload
+    /// that follows, if any.
     ///
     /// # Errors
-    /// The peer broke the protocol.
+    /// The peer violated the protocol.
     pub(super) fn handle(
         &mut self,
         header: Header,
@@ -227,6 +227,7 @@ impl State {
             Side::Accepting { streams_max } => streams_max,
             Side::Opening => 0,
         };
+        // Lingering streams have their own limit and do not count towards this one.
         if self.streams.len().saturating_sub(self.abandoned.len()) >= streams_max {
             self.control.push_back(Control::Refuse(stream));
             return Ok(());
@@ -275,7 +276,7 @@ impl State {
         None
     }
 
-    /// Keeps octets of a frame.
+    /// Delivers payload bytes to their stream.
     pub(super) fn deliver(&mut self, stream: u32, octets: &[u8]) {
         if let Some(entry) = self.streams.get_mut(&stream) {
             let fits = entry.deliver(octets, self.unread_max, &mut self.wakes);
@@ -286,7 +287,7 @@ impl State {
         }
     }
 
-    /// The peer finishes a stream.
+    /// Handles the peer's FIN.
     pub(super) fn finish_by_peer(&mut self, stream: u32) {
         if let Some(entry) = self.streams.get_mut(&stream)
             && entry.finish_peer(&mut self.wakes)
@@ -305,18 +306,18 @@ impl State {
         }
     }
 
-    /// Whether so many answers are due that nothing is to be read.
+    /// Returns whether so many control frames are queued that reading must pause.
     pub(super) fn is_crowded(&self) -> bool {
         self.control.len() >= CONTROL_MAX
     }
 }
 
-/// Calls of a stream's holder.
+/// Operations of openers and stream handles.
 impl State {
     /// Opens a stream.
     ///
     /// # Errors
-    /// The mux has ended, the peer takes no more, or all numbers were used.
+    /// The mux has closed, the peer accepts no more streams, or stream IDs are exhausted.
     pub(super) fn open(&mut self) -> io::Result<u32> {
         let Some(stream) = self.next else {
             return Err(io::Error::new(
@@ -331,18 +332,18 @@ impl State {
         Ok(stream)
     }
 
-    /// Whether no more streams can be opened.
+    /// Returns whether no more streams can be opened.
     pub(super) fn is_closed(&self) -> bool {
         self.next.is_none()
     }
 
-    /// Notes that the last opener was dropped.
+    /// Records that the last opener was dropped.
     pub(super) fn release_openers(&mut self) {
         self.openers = false;
         self.wakes.wake(&mut self.driver);
     }
 
-    /// Does `act` with a held stream, then queues what became due.
+    /// Runs `act` on a stream's state, then queues the stream if it has output.
     pub(super) fn hold<T>(
         &mut self,
         stream: u32,
@@ -356,14 +357,14 @@ impl State {
         result
     }
 
-    /// As [`Entry::broken`].
+    /// See [`Entry::broken`].
     pub(super) fn broken(&mut self, stream: u32) -> CancellationToken {
         let entry = self.streams.get_mut(&stream);
         // The caller holds the stream, so its entry exists.
         entry.map_or_else(CancellationToken::new, |entry| entry.broken(self.ended))
     }
 
-    /// Releases a stream that its holder has dropped.
+    /// Releases a stream whose handle was dropped.
     pub(super) fn release(&mut self, stream: u32) {
         let Some(entry) = self.streams.get_mut(&stream) else {
             return;
@@ -375,6 +376,7 @@ impl State {
             ReleaseAction::Abandoned if !self.ended => self.abandon(stream),
             _ => self.remove(stream),
         }
+        // Let the driver close the connection once nothing can use it.
         if self.held == 0 && !self.openers {
             self.wakes.wake(&mut self.driver);
         }
@@ -394,22 +396,22 @@ impl State {
 
 #[cfg(test)]
 impl State {
-    /// Unread octets of all streams.
+    /// Returns the unread bytes across all streams.
     pub(super) fn unread(&self) -> usize {
         self.tallies.received.octets()
     }
 
-    /// Goes on with this number.
+    /// Sets the ID of the next stream.
     pub(super) fn skip_to(&mut self, number: u32) {
         self.next = Some(number);
     }
 
-    /// Streams in the table.
+    /// Returns the number of streams in the table.
     pub(super) fn streams(&self) -> usize {
         self.streams.len()
     }
 
-    /// Octets of memory that streams and queues take.
+    /// Returns the memory that streams and queues use, in bytes.
     pub(super) fn memory(&self) -> usize {
         let entries: usize = self.streams.values().map(Entry::memory).sum();
         entries + 8 * (self.ready.capacity() + self.control.capacity() + self.abandoned.capacity())

@@ -1,14 +1,14 @@
-//! Collects the output of a mux: pings, and the frames that are due, in turn.
+//! Collects the output of a mux: control frames, then stream frames in round-robin order.
 
 use std::task::Waker;
 
 use super::{Control, Output, SHRINK_MIN, State, VecDeque};
 
-/// Octets gathered before they are written.
+/// Bytes collected for one write.
 const OUTPUT_OCTETS: usize = 65_536;
 
 impl State {
-    /// Asks the peer whether it lives, unless the last answer is still due.
+    /// Queues a ping, unless the previous one is still unanswered.
     pub(in crate::yamux) fn ask(&mut self) {
         if self.asked.is_none() && !self.ended {
             self.asked = Some(self.token);
@@ -18,23 +18,23 @@ impl State {
         }
     }
 
-    /// Octets have come: the peer lives, whatever it has been asked.
+    /// Records that data arrived, which proves the peer alive as well as a pong would.
     pub(in crate::yamux) fn hear(&mut self) {
         self.asked = None;
     }
 
-    /// Whether the peer owes the answer to a ping.
+    /// Returns whether a ping is unanswered.
     pub(in crate::yamux) fn owes_answer(&self) -> bool {
         self.asked.is_some()
     }
 
-    /// The driver is awake: it needs no waking.
+    /// Clears the driver's waker, since the driver is running.
     pub(in crate::yamux) fn driver_awake(&mut self) {
         self.driver = None;
     }
 
-    /// Gives frames that are due, about [`OUTPUT_OCTETS`] at most; if there are none, wakes
-    /// `driver` once there are.
+    /// Appends pending frames to `out`, up to about [`OUTPUT_OCTETS`]. If there are none, registers
+    /// `driver` to be woken when there are.
     pub(in crate::yamux) fn fill(&mut self, out: &mut Vec<u8>, driver: &Waker) -> Output {
         self.driver = None;
         for control in self.control.drain(..) {

@@ -1,4 +1,4 @@
-//! What holders of streams do, and what their peers see of it.
+//! Tests of operations on stream handles, and the frames that the peer sees.
 
 use herald_base::clock;
 
@@ -18,7 +18,7 @@ async fn after_the_peer_has_finished_the_answer_still_goes_out() {
     let expected = [Frame::data(0, 1, b"answer"), Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
     drop(stream);
-    // Both have finished: nothing more is said, and nothing kept.
+    // Both sides have sent FIN, so nothing more is sent or retained.
     assert_eq!(mux.peer.frames().await, []);
     assert_eq!(mux.streams(), 0);
 }
@@ -32,7 +32,7 @@ async fn a_stream_that_is_dropped_unfinished_is_reset() {
     drop(stream);
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 1, 0)]);
     assert_eq!((mux.streams(), mux.memory() < 1_000), (0, true));
-    // What was on its way is no harm.
+    // Frames that were already in flight are ignored.
     mux.peer.send(&data(0, 1, b"more")).await;
     mux.peer.send(&header(UPDATE, FIN, 1, 0)).await;
     assert_eq!(mux.peer.frames().await, []);
@@ -45,7 +45,7 @@ async fn a_stream_that_only_we_have_finished_is_kept_until_the_peer_has_too() {
     stream.write_all(b"error").await.unwrap();
     stream.shutdown().await.unwrap();
     drop(stream);
-    // A reset would take the answer from a peer that has not read it yet.
+    // A reset would discard the response if the peer has not read it yet.
     let expected = [Frame::data(0, 1, b"error"), Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
     assert_eq!(mux.streams(), 1);
@@ -61,7 +61,7 @@ async fn what_the_peer_still_sends_on_a_finished_stream_is_thrown_away_until_it_
     mux.peer.send(&data(0, 1, b"unread")).await;
     stream.shutdown().await.unwrap();
     drop(stream);
-    // A reset now might keep the peer from reading what we said before.
+    // A reset now might stop the peer from reading what we sent earlier.
     mux.peer.send(&data(0, 1, b"more")).await;
     let expected = [Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(mux.peer.frames().await, expected);
@@ -195,7 +195,7 @@ async fn an_answer_longer_than_the_window_waits_for_the_peer() {
     let sent = |frames: &[Frame]| frames.iter().map(|f| f.payload.len()).sum::<usize>();
     let received = mux.peer.frames().await;
     assert_eq!(sent(&received), usize::try_from(WINDOW).unwrap());
-    // The stream that waits holds nobody up.
+    // The blocked stream does not block others.
     other.write_all(b"other").await.unwrap();
     assert_eq!(mux.peer.frames().await, [Frame::data(0, 3, b"other")]);
     mux.peer.send(&header(UPDATE, 0, 1, 200_000)).await;
@@ -223,7 +223,7 @@ async fn a_stream_is_announced_with_its_first_octets() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_was_never_announced_ends_without_a_word() {
-    // Servers of the reference would end the mux.
+    // Consul servers would close the mux on an empty stream.
     let mut mux = Opening::start();
     drop(mux.opener.open().unwrap());
     let mut stream = mux.opener.open().unwrap();
@@ -265,7 +265,7 @@ async fn a_mux_ends_with_its_last_opener_and_stream() {
     stream.write_all(b"last").await.unwrap();
     stream.shutdown().await.unwrap();
     drop(stream);
-    // Everything was sent before.
+    // All data is sent before the connection closes.
     let expected = [Frame::data(0, 1, b"last"), Frame::bare(UPDATE, FIN, 1, 0)];
     assert_eq!(peer.last_frames().await, expected);
 }
@@ -290,7 +290,7 @@ async fn shutting_down_ends_as_soon_as_it_is_said() {
     let mut mux = Accepting::start(settings());
     let mut stream = mux.open(1).await;
     let before = started.elapsed();
-    // In a task of its own, which nothing else wakes.
+    // Use a separate task, so that nothing else wakes it.
     let (done, shut) = oneshot::channel();
     let tasks = Tasks::new();
     tasks.spawn(async move {
@@ -306,7 +306,7 @@ async fn streams_take_turns() {
     let mut mux = Accepting::start(settings());
     let mut first = mux.open(1).await;
     let mut second = mux.open(3).await;
-    // Both are taken before the connection is.
+    // Both writes are buffered before the driver runs.
     first.write_all(&vec![1; 50_000]).await.unwrap();
     second.write_all(&vec![1; 50_000]).await.unwrap();
     let received = mux.peer.frames().await;

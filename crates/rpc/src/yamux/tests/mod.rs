@@ -1,5 +1,5 @@
-//! Muxes, seen from their connection and their streams. Time stands still, and goes on when
-//! nobody has anything to do.
+//! Tests of a mux through its connection and its streams. Time is paused, and advances whenever all
+//! tasks are idle.
 
 mod holders;
 mod random;
@@ -41,7 +41,7 @@ fn settings() -> Settings {
     }
 }
 
-/// A header.
+/// Encodes a header.
 fn header(kind: u8, flags: u16, stream: u32, length: u32) -> Vec<u8> {
     let mut octets = vec![0, kind];
     octets.extend(flags.to_be_bytes());
@@ -50,7 +50,7 @@ fn header(kind: u8, flags: u16, stream: u32, length: u32) -> Vec<u8> {
     octets
 }
 
-/// A frame with octets of a stream.
+/// Encodes a data frame.
 fn data(flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap();
     let mut octets = header(DATA, flags, stream, length);
@@ -58,7 +58,7 @@ fn data(flags: u16, stream: u32, payload: &[u8]) -> Vec<u8> {
     octets
 }
 
-/// A frame that came.
+/// A received frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Frame {
     kind: u8,
@@ -69,7 +69,7 @@ struct Frame {
 }
 
 impl Frame {
-    /// A frame without octets of a stream.
+    /// Creates a frame without a payload.
     fn bare(kind: u8, flags: u16, stream: u32, length: u32) -> Self {
         Self {
             kind,
@@ -80,7 +80,7 @@ impl Frame {
         }
     }
 
-    /// A frame with octets of a stream.
+    /// Creates a data frame.
     fn data(flags: u16, stream: u32, payload: &[u8]) -> Self {
         Self {
             payload: payload.to_vec(),
@@ -89,7 +89,7 @@ impl Frame {
     }
 }
 
-/// Takes complete frames apart.
+/// Parses a sequence of complete frames.
 fn frames(mut octets: &[u8]) -> Vec<Frame> {
     let mut frames = Vec::new();
     while !octets.is_empty() {
@@ -111,7 +111,7 @@ fn frames(mut octets: &[u8]) -> Vec<Frame> {
     frames
 }
 
-/// The other end of a connection, frame by frame.
+/// The remote end of a connection, operated frame by frame.
 struct Peer(DuplexStream);
 
 impl Peer {
@@ -119,11 +119,11 @@ impl Peer {
         self.0.write_all(octets).await.unwrap();
     }
 
-    /// The octets that come before all is quiet, and whether the connection was closed then.
+    /// Reads until the connection is idle. Returns the bytes and whether it was closed.
     async fn octets(&mut self) -> (Vec<u8>, bool) {
         let (mut octets, mut part) = (Vec::new(), [0; 4_096]);
         loop {
-            // Passes at once if nobody else has anything to do.
+            // With paused time, this expires as soon as all other tasks are idle.
             let quiet = Duration::from_millis(1);
             match tokio::time::timeout(quiet, self.0.read(&mut part)).await {
                 Err(_) => return (octets, false),
@@ -135,14 +135,14 @@ impl Peer {
         }
     }
 
-    /// The frames that come before all is quiet, on a connection that stays open.
+    /// Reads frames until the connection is idle, and asserts that it is still open.
     async fn frames(&mut self) -> Vec<Frame> {
         let (octets, closed) = self.octets().await;
         assert!(!closed, "the session has ended");
         frames(&octets)
     }
 
-    /// The last frames of a connection.
+    /// Reads the remaining frames, and asserts that the connection was closed.
     async fn last_frames(&mut self) -> Vec<Frame> {
         let (octets, closed) = self.octets().await;
         assert!(closed, "the session goes on");
@@ -164,7 +164,7 @@ impl Accepting {
         Self::start_over(settings, 1 << 20)
     }
 
-    /// Over a connection that holds so many octets in each direction.
+    /// Starts a mux on a connection that buffers the given number of bytes in each direction.
     fn start_over(settings: Settings, connection_octets: usize) -> Self {
         let (ours, peers) = duplex(connection_octets);
         let (sender, opened) = mpsc::channel(10_000);
@@ -194,7 +194,7 @@ impl Accepting {
         self.opened.recv().await.unwrap()
     }
 
-    /// Opens a stream as agents do.
+    /// Opens a stream the way Consul agents do.
     async fn open(&mut self, number: u32) -> Stream {
         self.peer.send(&header(UPDATE, SYN, number, 0)).await;
         let stream = self.next().await;

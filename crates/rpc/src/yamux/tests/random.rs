@@ -1,4 +1,4 @@
-//! Arbitrary octets and frames, to both sides.
+//! Property tests that feed arbitrary bytes and frames to both sides.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use crate::yamux::WINDOW;
 use crate::yamux::receive::Receiver;
 use crate::yamux::state::Output;
 
-/// What the holder of a stream does with it.
+/// An operation on a stream or on the mux.
 #[derive(Clone, Copy, Debug)]
 enum Act {
     Open,
@@ -18,7 +18,7 @@ enum Act {
     Fill,
 }
 
-/// Frames that are nearly right, of few streams.
+/// Generates almost valid frames for a few streams.
 fn frame() -> impl Strategy<Value = Vec<u8>> {
     let length = prop_oneof![0..20_u32, Just(WINDOW), Just(WINDOW + 1), Just(u32::MAX)];
     let one = (0..5_u8, 0..16_u16, 0..6_u32, length, 0..40_000_usize);
@@ -51,7 +51,7 @@ fn act() -> impl Strategy<Value = Act> {
     ]
 }
 
-/// A mux, the streams that are held, and one more thing that happens.
+/// Applies one action to the mux, on one of the streams in `held`.
 fn step(state: &mut State, held: &mut Vec<u32>, act: Act, of: usize) {
     let waker = std::task::Waker::noop();
     let cx = std::task::Context::from_waker(waker);
@@ -103,7 +103,7 @@ fn mux(side: Side, events: Vec<(Vec<u8>, Act, usize)>) {
         let bound = 2 * (window + 65_536) * held.len() + 32_768;
         assert!(state.memory() <= bound, "{} {bound}", state.memory());
     }
-    // Whatever happened, nothing is left once nobody holds streams and all was said.
+    // Once all handles are dropped and all frames are sent, nothing may remain.
     for number in held {
         state.release(number);
     }
@@ -165,7 +165,7 @@ async fn random_connections_end_or_go_on_without_a_panic() {
         let _ = mux.peer.0.write_all(&tree.current().concat()).await;
         let _ = mux.peer.octets().await;
         drop(mux.peer);
-        // Had the driver panicked, there would be no reason.
+        // A driver that panicked would send no close reason.
         mux.end.await.unwrap();
     }
 }

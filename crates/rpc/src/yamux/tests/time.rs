@@ -1,4 +1,4 @@
-//! Pings, and peers that fall silent.
+//! Tests of pings and unresponsive peers.
 
 use herald_base::clock;
 
@@ -14,7 +14,7 @@ async fn a_peer_that_answers_pings_stays() {
         mux.peer.0.read_exact(&mut octets).await.unwrap();
         assert_eq!(frames(&octets), [Frame::bare(PING, SYN, 0, token)]);
         assert_eq!(started.elapsed().as_secs(), 30 * (u64::from(token) + 1));
-        // Late, but in time.
+        // Respond just before the timeout.
         tokio::time::sleep(Duration::from_millis(9_900)).await;
         mux.peer.send(&header(PING, ACK, 0, token)).await;
     }
@@ -23,7 +23,7 @@ async fn a_peer_that_answers_pings_stays() {
 
 #[tokio::test(start_paused = true)]
 async fn a_peer_that_does_not_answer_a_ping_is_given_up() {
-    // A peer that says something, though nobody asked for it, lives until the next ping.
+    // Even a pong with the wrong token keeps the mux open until the next ping.
     for (answer, end_secs) in [(None, 40), (Some(7), 70)] {
         let started = clock::now();
         let mut mux = Accepting::start(settings());
@@ -52,10 +52,10 @@ async fn each_ping_has_its_own_time_to_be_answered() {
     mux.peer.0.read_exact(&mut octets).await.unwrap();
     mux.peer.send(&header(PING, ACK, 0, 0)).await;
     mux.peer.0.read_exact(&mut octets).await.unwrap();
-    // Asked at 8 s; what was asked at 4 s has been answered.
+    // This ping was sent at 8 s. The one at 4 s has been answered.
     tokio::time::sleep(Duration::from_secs(9)).await;
     mux.peer.send(&header(PING, ACK, 0, 1)).await;
-    // The next ones were not sent while this was due, and come at 20 s.
+    // No ping is sent while one is outstanding, so the next comes at 20 s.
     mux.peer.0.read_exact(&mut octets).await.unwrap();
     assert_eq!(frames(&octets), [Frame::bare(PING, SYN, 0, 2)]);
     assert_eq!(started.elapsed().as_secs(), 20);
@@ -97,7 +97,7 @@ async fn a_write_that_stalls_does_not_hold_up_reading() {
     let mut writing = mux.open(1).await;
     let mut reading = mux.open(3).await;
     writing.write_all(&[1; 10_000]).await.unwrap();
-    // The peer does not read, and is heard all the same.
+    // The peer does not read, but its data is still received.
     for round in 0..100_u8 {
         mux.peer.send(&data(0, 3, &[round; 500])).await;
         let mut octets = [0; 500];

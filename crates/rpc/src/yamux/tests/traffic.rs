@@ -1,4 +1,4 @@
-//! Two of our muxes with each other.
+//! Tests of two of our muxes connected to each other.
 
 use proptest::prelude::*;
 use tokio::io::{ReadHalf, WriteHalf, split};
@@ -6,8 +6,8 @@ use tokio::io::{ReadHalf, WriteHalf, split};
 use super::*;
 use crate::yamux::serve;
 
-/// A pair of muxes over a connection that holds so many octets; each stream that one opens comes
-/// out of the other.
+/// Two muxes joined by an in-memory connection. Each stream that one opens is accepted by the
+/// other.
 struct Pair {
     opener: Opener,
     opened: mpsc::Receiver<Stream>,
@@ -34,7 +34,7 @@ impl Pair {
         }
     }
 
-    /// A stream, from both ends.
+    /// Opens a stream and returns both ends.
     async fn open(&mut self) -> (Stream, Stream) {
         let mut near = self.opener.open().unwrap();
         near.write_all(b"!").await.unwrap();
@@ -44,14 +44,14 @@ impl Pair {
     }
 }
 
-/// Octets that differ by stream and place.
+/// Returns test data that varies with the seed and the position.
 fn octets(seed: usize, length: usize) -> Vec<u8> {
     (0..length)
         .map(|at| u8::try_from((at * 31 + at / 251 + seed * 17) % 256).unwrap())
         .collect()
 }
 
-/// Writes `octets` in pieces and finishes.
+/// Writes the data in pieces, then shuts down.
 async fn write_all(mut half: WriteHalf<Stream>, octets: Vec<u8>, piece: usize) {
     for piece in octets.chunks(piece) {
         half.write_all(piece).await.unwrap();
@@ -70,14 +70,15 @@ async fn read_all(mut half: ReadHalf<Stream>, piece: usize) -> Vec<u8> {
     }
 }
 
-/// Sends `length` octets both ways on each stream at once, beside streams that nobody reads.
+/// Sends data both ways on one stream per length, concurrently, alongside `unread` streams that
+/// nobody reads.
 async fn exchange(connection_octets: usize, lengths: &[usize], piece: usize, unread: usize) {
     let mut pair = Pair::start(connection_octets);
     let mut kept = Vec::new();
     for _ in 0..unread {
         let (mut near, far) = pair.open().await;
         pair.tasks.spawn(async move {
-            // Stops at the window.
+            // Blocks once the window is full.
             let _ = near.write_all(&vec![9; 1_000_000]).await;
         });
         kept.push(far);
@@ -113,7 +114,7 @@ proptest! {
         lengths in prop::collection::vec(0_usize..40_000, 1..12),
         piece in 1_usize..30_000,
     ) {
-        // Octet by octet, a long way would take long.
+        // Limit the length when pieces are tiny, or the test would be slow.
         let slow = connection_octets.min(piece) < 64;
         let limit = if slow { 400 } else { 40_000 };
         let lengths: Vec<usize> = lengths.into_iter().map(|length| length.min(limit)).collect();

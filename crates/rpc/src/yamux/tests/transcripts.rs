@@ -1,15 +1,15 @@
-//! Connections recorded with the reference. Where its muxes die of what one stream does, ours
-//! go on.
+//! Replays connections recorded with Consul. Where Consul closes a mux because of one stream, ours
+//! stays open.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::*;
 
-/// Answers, by request.
+/// Responses, keyed by request.
 type Answers = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// One connection: octets and what became of it, `>` to the server and `<` from it.
+/// One recorded connection. `>` marks bytes sent to the server, and `<` bytes or events from it.
 #[derive(serde::Deserialize)]
 struct Transcript {
     name: String,
@@ -17,7 +17,7 @@ struct Transcript {
 }
 
 impl Transcript {
-    /// What went in one direction, without the first octet of the connection.
+    /// Returns the chunks sent in one direction, without the protocol byte.
     fn parts(&self, direction: &str) -> Vec<Vec<u8>> {
         let parts = self.transcript.iter();
         parts
@@ -36,7 +36,7 @@ impl Transcript {
     }
 }
 
-/// Octets of a text; one that was cut ends with the length that it had.
+/// Decodes hex. A truncated chunk ends with its original length, and is padded to it.
 fn octets(text: &str) -> Vec<u8> {
     let (text, length) = match text.split_once("...") {
         Some((text, length)) => (text, length.trim_end_matches('B').parse().unwrap()),
@@ -57,7 +57,7 @@ fn muxes() -> Vec<Transcript> {
     muxes
 }
 
-/// The octets of each stream.
+/// Returns the payload of each stream.
 fn payloads(frames: &[Frame]) -> BTreeMap<u32, Vec<u8>> {
     let mut payloads = BTreeMap::<u32, Vec<u8>>::new();
     for frame in frames {
@@ -69,7 +69,7 @@ fn payloads(frames: &[Frame]) -> BTreeMap<u32, Vec<u8>> {
     payloads
 }
 
-/// What the reference answered to what.
+/// Returns Consul's response to each recorded request.
 fn answers(muxes: &[Transcript]) -> Answers {
     let mut answers = Answers::new();
     for mux in muxes.iter().filter(|mux| !mux.ends()) {
@@ -92,12 +92,12 @@ fn answers(muxes: &[Transcript]) -> Answers {
     answers
 }
 
-/// Answers the requests of one stream as the reference did.
+/// Responds to the requests on one stream as Consul did.
 async fn answer(mut stream: Stream, answers: Answers) {
     let mut request = Vec::new();
     while let Ok(octet) = stream.read_u8().await {
         request.push(octet);
-        // No request starts with this: the first octet of something that is not served.
+        // No request starts with this byte. It selects an unsupported protocol.
         if request == [6] {
             break;
         }
@@ -113,8 +113,8 @@ async fn answer(mut stream: Stream, answers: Answers) {
     let _ = stream.shutdown().await;
 }
 
-/// Replays a connection, in pieces of at most `length` octets. What came back, and whether the
-/// mux ended.
+/// Replays a connection in pieces of at most `length` bytes. Returns the frames received and
+/// whether the mux closed.
 async fn replay(transcript: &Transcript, answers: &Answers, length: usize) -> (Vec<Frame>, bool) {
     let mut mux = Accepting::start(settings());
     let tasks = Tasks::new();
@@ -131,7 +131,7 @@ async fn replay(transcript: &Transcript, answers: &Answers, length: usize) -> (V
         if mux.peer.0.write_all(piece).await.is_err() {
             break;
         }
-        // Everything is quiet in between, so that answers keep their order.
+        // Wait until idle between pieces, so that responses keep their order.
         if length > 1 {
             let (more, end) = mux.peer.octets().await;
             received.extend(more);
@@ -143,7 +143,7 @@ async fn replay(transcript: &Transcript, answers: &Answers, length: usize) -> (V
     (frames(&received), closed || end)
 }
 
-/// Frames that say something else than that a stream was taken.
+/// Returns `frames` without plain acknowledgements.
 fn told(frames: &[Frame]) -> Vec<Frame> {
     let taken = |frame: &&Frame| frame.kind == UPDATE && frame.flags == ACK && frame.length == 0;
     frames.iter().filter(|f| !taken(f)).cloned().collect()
@@ -187,7 +187,7 @@ async fn what_the_reference_takes_as_a_violation_is_one() {
 
 #[tokio::test(start_paused = true)]
 async fn streams_without_octets_do_not_harm_the_others() {
-    // The reference ends the mux.
+    // Consul closes the mux in these cases.
     let muxes = muxes();
     let answers = answers(&muxes);
     let mut seen = 0;

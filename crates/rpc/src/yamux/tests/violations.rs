@@ -1,4 +1,4 @@
-//! Peers that break the protocol, or ask for too much.
+//! Tests of peers that violate the protocol or exceed limits.
 
 use super::*;
 use crate::yamux::WINDOW;
@@ -19,7 +19,7 @@ async fn a_window_of_octets_is_kept_and_one_more_ends_the_mux() {
         [Frame::bare(GO_AWAY, 0, 0, 1)]
     );
     assert!(matches!(mux.end.await.unwrap(), MuxEnd::Protocol(_)));
-    // What came before can still be read.
+    // Data received earlier can still be read.
     let mut octets = vec![0; window()];
     stream.read_exact(&mut octets).await.unwrap();
     assert_eq!(octets, vec![7; window()]);
@@ -64,7 +64,7 @@ async fn a_stream_may_be_opened_with_a_larger_window() {
 #[tokio::test(start_paused = true)]
 async fn octets_of_no_stream_are_thrown_away_as_they_come() {
     let mut mux = Accepting::start(settings());
-    // Almost 4 GiB are announced; nothing is set aside for them.
+    // 5 MB are announced, and no memory is reserved for them.
     mux.peer.send(&header(DATA, 0, 99, 5_000_000)).await;
     for _ in 0..500 {
         mux.peer.send(&[1; 10_000]).await;
@@ -100,7 +100,7 @@ async fn a_peer_that_only_accepts_cannot_open_streams() {
     assert!(!mux.opener.is_closed());
 }
 
-/// Octets that a mux takes from a peer which repeats itself and never reads, and what ended it.
+/// Floods the mux without ever reading. Returns the bytes that it accepted and why it closed.
 async fn flood(mux: &mut Accepting, mut make: impl FnMut(u32) -> Vec<u8>) -> (usize, MuxEnd) {
     let mut taken = 0;
     for round in 0..100_000 {
@@ -137,7 +137,7 @@ async fn a_peer_that_opens_streams_and_never_listens_is_not_read_on_and_given_up
 #[tokio::test(start_paused = true)]
 async fn streams_opened_and_reset_in_turn_do_not_pile_up() {
     let mut mux = Accepting::start_over(settings(), 1_024);
-    // Every stream is dropped as soon as it comes.
+    // Drop every stream as soon as it is accepted.
     mux.opened.close();
     for round in 0..10_000 {
         let number = 2 * round + 1;
@@ -154,7 +154,7 @@ async fn streams_opened_and_reset_in_turn_do_not_pile_up() {
 
 #[tokio::test(start_paused = true)]
 async fn a_number_used_over_and_over_does_not_pile_up() {
-    // Answers cannot be written at all, while the same stream is opened and reset.
+    // No output is ever written, while the same stream is opened and reset repeatedly.
     let mut state = State::new(Side::Accepting { streams_max: 10 });
     let mut receiver = crate::yamux::receive::Receiver::new();
     let mut opened = Vec::new();
@@ -183,12 +183,12 @@ async fn octets_that_nobody_reads_are_bounded_over_all_streams() {
     mux.peer.send(&data(0, 1, &vec![1; 60_000])).await;
     mux.peer.send(&data(0, 3, &vec![3; 40_000])).await;
     assert_eq!(mux.peer.frames().await, []);
-    // One octet more voids the stream that it is of, and frees what that stream had.
+    // One more byte resets its stream and frees that stream's buffer.
     mux.peer.send(&data(0, 3, &[3])).await;
     assert_eq!(mux.peer.frames().await, [Frame::bare(UPDATE, RST, 3, 0)]);
     second.read_u8().await.unwrap_err();
     assert_eq!(overflows.get(), 1);
-    // The other one goes on, with the room of both.
+    // The other stream continues, and can use the freed capacity.
     mux.peer.send(&data(0, 1, &vec![1; 40_000])).await;
     let mut octets = vec![0; 100_000];
     first.read_exact(&mut octets).await.unwrap();
@@ -202,7 +202,7 @@ async fn octets_that_the_peer_does_not_take_are_few_for_each_of_many_streams() {
     let mut streams = Vec::new();
     for number in (1..200).step_by(2) {
         let mut stream = mux.open(number).await;
-        // The peer reads a window of each and allows no more.
+        // The peer reads one window from each stream and grants no more.
         stream.write_all(&vec![1; 262_144]).await.unwrap();
         stream.flush().await.unwrap();
         mux.peer.frames().await;
@@ -215,7 +215,7 @@ async fn octets_that_the_peer_does_not_take_are_few_for_each_of_many_streams() {
     }
     let memory = mux.memory();
     assert!(memory < 2 * ((2 << 20) + 100 * 4_096), "{memory}");
-    // Each still goes on once it may.
+    // Each stream continues once its window reopens.
     for (stream, number) in streams.iter_mut().zip((1..200).step_by(2)) {
         mux.peer.send(&header(UPDATE, 0, number, 262_144)).await;
         stream.flush().await.unwrap();

@@ -1,4 +1,4 @@
-//! Checks: put and removed, with their instance or their node.
+//! Adding, replacing and removing the checks of instances and nodes.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::catalog::transition::{Transition, Versions};
 type Exchange = (Arc<Instance>, Arc<Instance>);
 
 impl Edit<'_> {
-    /// Adds a check or replaces the one with its id, unless it is equal. Its service must be there.
+    /// Adds a check, or replaces the one with its ID unless they are equal. Its service must exist.
     pub(in crate::catalog) fn put_check(
         &mut self,
         node: &NodeName,
@@ -27,6 +27,7 @@ impl Edit<'_> {
         if let Some(service) = &mut check.service_id {
             let instance = entry.instance(service);
             let instance = instance.ok_or(Broken("a check without its service"))?;
+            // IDs compare case-insensitively, so adopt the spelling that is already stored.
             *service = instance.service.id.clone();
         }
         let old = entry.check(&check.id).cloned();
@@ -36,7 +37,7 @@ impl Edit<'_> {
                 return Ok(());
             }
         }
-        // Agents say much the same of all of their checks.
+        // An agent's checks tend to have the same passthrough fields, so share them.
         let neighbour = old.as_ref().or_else(|| entry.checks().next());
         let known = neighbour.and_then(|neighbour| neighbour.check.rest.as_ref());
         Rest::share(&mut check.rest, known);
@@ -50,7 +51,7 @@ impl Edit<'_> {
         self.replace_check(node, old.as_ref(), Some(&new))
     }
 
-    /// Removes a check, if it is there.
+    /// Removes a check, if it exists.
     pub(in crate::catalog) fn remove_check(
         &mut self,
         node: &NodeName,
@@ -62,8 +63,8 @@ impl Edit<'_> {
         }
     }
 
-    /// Replaces `old` by `new`, both of one id, where they belong: with an instance, or with the
-    /// node itself. `None` means that there is none.
+    /// Replaces `old` with `new` in their instance or node. Both have the same ID; `None` stands
+    /// for an absent check.
     fn replace_check(
         &mut self,
         node: &NodeName,
@@ -76,6 +77,7 @@ impl Edit<'_> {
                 self.state.tally.count_check(check, added);
             }
         }
+        // Sessions that depend on the check are invalidated when it turns critical or is removed.
         if let Some(old) = old
             && new.is_none_or(|new| new.check.status == Status::Critical)
         {
@@ -104,7 +106,7 @@ impl Edit<'_> {
         Ok(())
     }
 
-    /// A node's own checks decide the health of all that runs on it.
+    /// Updates the health of all instances on a node after one of its own checks changed.
     fn own_checks_changed(&mut self, node: &NodeName) -> Result<(), Broken> {
         let entry = self.node_mut(node)?;
         let standing = CheckSummary::of(entry.own_checks.iter().map(|ByCheckId(check)| check));
@@ -124,8 +126,8 @@ impl Edit<'_> {
 }
 
 impl NodeEntry {
-    /// Replaces a check in the lists of the instances it belonged and belongs to. The instances
-    /// before and after.
+    /// Replaces a check in the instances that it belonged to and now belongs to. Returns each
+    /// affected instance before and after.
     fn replace_in_instances(
         &mut self,
         old: Option<&Arc<CheckEntry>>,
@@ -160,7 +162,7 @@ fn replace_in(
     }
 }
 
-/// The instance with `old` replaced by `new` among its checks.
+/// Returns a copy of the instance with the check `old` replaced by `new`.
 fn with_check(
     instance: &Instance,
     old: Option<&Arc<CheckEntry>>,

@@ -1,4 +1,4 @@
-//! Service instances: put and removed, and the service side of every change of one.
+//! Adding, replacing and removing instances, and updating their services to match.
 
 use std::sync::Arc;
 
@@ -12,7 +12,8 @@ use crate::catalog::state::ServiceEntry;
 use crate::catalog::transition::{Transition, Versions};
 
 impl Edit<'_> {
-    /// Adds an instance or replaces the one with its id, unless it is equal; its checks stay.
+    /// Adds an instance, or replaces the one with its ID unless they are equal. Existing checks are
+    /// retained.
     pub(in crate::catalog) fn put_instance(
         &mut self,
         node: &NodeName,
@@ -37,7 +38,7 @@ impl Edit<'_> {
             modify_index: self.index,
             service: Arc::new(service),
         });
-        // Checks show the name and the tags of their service.
+        // Check rows include the name and tags of their service.
         let checks = kept.is_some_and(|old| {
             let same = old.service.name.same_spelling(&new.service.name)
                 && old.service.tags == new.service.tags;
@@ -56,9 +57,9 @@ impl Edit<'_> {
         self.exchange(old.as_ref(), Some(&new), touch)
     }
 
-    /// Adds an instance that is not there with checks that are not there either: what
-    /// [`put_instance`](Self::put_instance) and then [`put_check`](Self::put_check) for each would
-    /// do, but each place is found and changed once. Registrations are mostly so.
+    /// Adds a new instance with new checks, which is the common case of a registration. Equivalent
+    /// to [`put_instance`](Self::put_instance) followed by [`put_check`](Self::put_check) for each
+    /// check, but looks up and modifies each entry only once.
     pub(in crate::catalog) fn add_instance(
         &mut self,
         node: &NodeName,
@@ -72,7 +73,7 @@ impl Edit<'_> {
         let mut checks: Vec<_> = checks
             .into_iter()
             .map(|mut check| {
-                // In memory once.
+                // Share the ID's allocation.
                 check.service_id = Some(service.id.clone());
                 Arc::new(CheckEntry {
                     check,
@@ -103,7 +104,7 @@ impl Edit<'_> {
         let versions = Versions::new(None, Some(&new.service));
         let transition = Transition::Instance(Arc::clone(&entry.node), versions);
         self.record(transition);
-        // Most checks begin as critical, without a reason: that is no news.
+        // Most checks start out critical without a reason, which is not worth a history entry.
         for check in new.checks.iter().filter(|it| !it.check.reason().is_empty()) {
             let (owner, versions) = (Arc::clone(&new.service), Versions::new(None, Some(check)));
             self.record(Transition::Check(new.node.clone(), Some(owner), versions));
@@ -111,7 +112,7 @@ impl Edit<'_> {
         self.exchange(None, Some(&new), touch)
     }
 
-    /// Removes an instance and its checks, if it is there.
+    /// Removes an instance and its checks, if it exists.
     pub(in crate::catalog) fn remove_instance(
         &mut self,
         node: &NodeName,
@@ -137,14 +138,14 @@ impl Edit<'_> {
         self.exchange(Some(&old), None, touch)
     }
 
-    /// Replaces `old` by `new` on the side of services; `None` means that there is none.
+    /// Replaces `old` with `new` in the service entries. `None` stands for an absent instance.
     pub(super) fn exchange(
         &mut self,
         old: Option<&Arc<Instance>>,
         new: Option<&Arc<Instance>>,
         touch: Touch,
     ) -> Result<(), Broken> {
-        // First in, then out: a service does not go in between.
+        // Add before removing, so that the service is not deleted in between.
         if let Some(new) = new {
             self.enter_service(new, touch);
         }
@@ -153,7 +154,7 @@ impl Edit<'_> {
         }
         if touch.instances {
             let tables = &mut self.state.tables;
-            // Several changes at one index are seen together.
+            // Several changes at one index become visible together, so count them once.
             if tables.services != self.index {
                 tables.instance_changes += 1;
             }
@@ -169,6 +170,7 @@ impl Edit<'_> {
         let (services, tally) = (&mut self.state.services, &mut self.state.tally);
         let entry = services.entry(name.clone()).or_insert_with(|| {
             tally.count_service(name, true);
+            // Reuse the published slot: a linked slot must never be replaced.
             let known = published.services.get(name);
             let slot = known.map_or_else(Arc::default, |known| Arc::clone(&known.slot));
             Arc::new(ServiceEntry::new(name.clone(), slot, index))
@@ -200,7 +202,7 @@ impl Edit<'_> {
     ) -> Result<(), Broken> {
         let name = &old.service.name;
         let place = ByOwner(Arc::clone(old));
-        // In the same place, the new instance has replaced the old one already.
+        // If the key is the same, inserting the new instance has already replaced the old one.
         let replaced =
             new.is_some_and(|new| new.service.name == *name && ByOwner(Arc::clone(new)) == place);
         if replaced && !touch.instances {
@@ -242,7 +244,7 @@ mod tests {
 
     #[test]
     fn many_tags_are_told_apart_in_time() {
-        // Comparing each with each would take minutes.
+        // A quadratic algorithm would take minutes.
         let tags: Vec<Arc<str>> = (0..400_000)
             .map(|n| format!("{:0200}", n / 2).into())
             .collect();

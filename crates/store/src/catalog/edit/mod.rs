@@ -1,7 +1,7 @@
-//! Changes the state entry by entry, and keeps everything that refers to an entry in line: the sets
-//! of nodes and services, the address and tag indexes, the indexes of what was changed.
+//! Changes the catalog one entry at a time and keeps everything derived from it consistent: the
+//! node and service sets, the address and tag indexes, and the last-change indexes.
 //!
-//! Owns the invariants of `state`; `apply` decides what a command means.
+//! This module maintains the invariants of `state`; `apply` decides what a command means.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,21 +19,21 @@ mod nodes;
 
 pub(super) use crate::change::Broken;
 
-/// What a batch has touched: nothing outside of it differs from the published state.
+/// What a batch has touched. Everything else equals the published state.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Events of the last operation, to which the other tables have yet to react.
+    /// Events of the last operation, which the other tables have yet to react to.
     pub(crate) events: Vec<NodeEvent>,
-    /// Time of the command in hand, if it has one.
+    /// The timestamp of the current command, if it has one.
     pub(crate) time: Timestamp,
-    /// Changes of the last operation that the history has yet to take.
+    /// Changes of the last operation that the history has yet to record.
     pub(crate) transitions: Vec<Transition>,
-    /// Reads that may see something new, some of them several times.
+    /// The watch keys that may have changed, possibly with duplicates.
     pub(crate) keys: Vec<WatchKey>,
     pub(crate) marks: Marks,
 }
 
-/// The nodes and instances that DNS may see differently.
+/// The nodes and instances whose DNS views may have changed.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     /// Nodes added, changed or removed.
@@ -51,11 +51,11 @@ impl Marks {
     }
 }
 
-/// A change of a node that other tables follow.
+/// A change of a node that other tables react to.
 #[derive(Debug)]
 pub(crate) enum NodeEvent {
     Removed(NodeName),
-    /// The node has another name, or another spelling of it.
+    /// The node's name changed, possibly only in letter case.
     Renamed {
         from: NodeName,
         to: NodeName,
@@ -64,17 +64,17 @@ pub(crate) enum NodeEvent {
     CheckLost(NodeName, CheckId),
 }
 
-/// Changes `state` at `index`.
+/// Edits the catalog at one log index.
 #[derive(Debug)]
 pub(super) struct Edit<'a> {
     pub(super) state: &'a mut Catalog,
-    /// What readers see: a name that they know keeps its slot.
+    /// The catalog that readers see. A name that exists there keeps its slot.
     pub(super) published: &'a Catalog,
     pub(super) changes: &'a mut Changes,
     pub(super) index: Index,
 }
 
-/// Which reads of a service see a change; those of its health see every one.
+/// Which reads of a service see a change. Health reads see every change.
 #[derive(Clone, Copy, Debug)]
 struct Touch {
     instances: bool,
@@ -99,7 +99,8 @@ impl Edit<'_> {
         self.changes.keys.push(WatchKey::NodeServices(name.clone()));
     }
 
-    /// An instance on a node changes, and the looks of its checks if `checks`.
+    /// Records that an instance on `node` changed and, if `checks`, that its checks read
+    /// differently too.
     fn touch_host(&mut self, node: &NodeName, checks: bool) -> Result<&mut NodeEntry, Broken> {
         let (index, keys) = (self.index, &mut self.changes.keys);
         keys.push(WatchKey::NodeServices(node.clone()));
@@ -124,7 +125,7 @@ impl Edit<'_> {
         self.changes.events.push(event);
     }
 
-    /// Tells the history of a change, unless the command has no time.
+    /// Records a change for the history, unless the command has no timestamp.
     fn record(&mut self, transition: Transition) {
         if self.changes.time.known().is_some() {
             self.changes.transitions.push(transition);
@@ -144,7 +145,7 @@ impl Edit<'_> {
         Ok(())
     }
 
-    /// Notes the long polls that a change of a service wakes.
+    /// Records the watch keys that a change of a service wakes.
     fn announce(&mut self, name: &ServiceName, touch: Touch) {
         let keys = &mut self.changes.keys;
         keys.push(WatchKey::ServiceHealth(name.clone()));
@@ -156,7 +157,7 @@ impl Edit<'_> {
         }
     }
 
-    /// Notes that DNS may see an instance differently.
+    /// Marks the DNS view of an instance as out of date.
     fn mark(&mut self, instance: &Instance) {
         let owners = self
             .changes
@@ -178,7 +179,7 @@ impl Touch {
         checks: false,
     };
 
-    /// A change of instances, which reads of their checks see too if `checks`.
+    /// A change of instances. Reads of their checks see it too if `checks` is set.
     fn instances(checks: bool) -> Self {
         Self {
             instances: true,

@@ -1,4 +1,4 @@
-//! Nodes: added, replaced, renamed, removed.
+//! Adding, replacing, renaming and removing nodes.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::catalog::transition::{Transition, Versions};
 use crate::catalog::view::NodeView;
 
 impl Edit<'_> {
-    /// Adds a node that is not there.
+    /// Adds a node that does not exist yet.
     pub(in crate::catalog) fn add_node(&mut self, node: Node) {
         let name = node.name.clone();
         self.insert_node(None, NodeEntry::new(node, self.slot_of(&name), self.index));
@@ -40,7 +40,8 @@ impl Edit<'_> {
         Ok(())
     }
 
-    /// Gives a stored node another name (or another spelling of it); all that runs on it stays.
+    /// Renames a node, or changes the letter case of its name. Its instances and checks are
+    /// retained.
     pub(in crate::catalog) fn rename_node(
         &mut self,
         old: &NodeName,
@@ -85,10 +86,11 @@ impl Edit<'_> {
         for instance in entry.instances() {
             self.remove_instance(&entry.node.name, &instance.service.id)?;
         }
-        // Those of the instances have gone with them.
+        // The checks of the instances were removed with them.
         for check in entry.node_checks() {
             self.state.tally.count_check(check, false);
-            // The member has left. Other checks go untold: a maintenance does not end here.
+            // Record that the member left. Other checks are not recorded, since this is not the end
+            // of a maintenance.
             if check.check.is_serf_health() {
                 let versions = Versions::new(Some(check), None);
                 self.record(Transition::Check(entry.node.name.clone(), None, versions));
@@ -108,7 +110,7 @@ impl Edit<'_> {
         Ok(())
     }
 
-    /// Says whether a stored node is doubted. Only reads of health may see a difference.
+    /// Sets or clears the unreachable mark of an existing node. Only health reads are affected.
     pub(in crate::catalog) fn doubt_node(
         &mut self,
         name: &NodeName,
@@ -121,7 +123,8 @@ impl Edit<'_> {
         let entry = self.node_mut(name)?;
         entry.doubted = doubted;
         let hosted: Vec<_> = entry.instances().cloned().collect();
-        // A doubt also ends when the node has failed, which the history has told.
+        // The mark is also cleared once the node has failed, which the history has already
+        // recorded.
         if !entry.has_failed() {
             let transition = Transition::Doubt(entry.node.name.clone(), doubted);
             self.record(transition);
@@ -133,7 +136,7 @@ impl Edit<'_> {
         Ok(())
     }
 
-    /// Gives the slot that readers know for a name, or a new one.
+    /// Returns the published slot of a name, or a new slot.
     fn slot_of(&self, name: &NodeName) -> Arc<Slot<NodeView>> {
         let known = self.published.nodes.get(name);
         known.map_or_else(Arc::default, |entry| Arc::clone(&entry.slot))
@@ -143,13 +146,13 @@ impl Edit<'_> {
         let node = Arc::clone(&entry.node);
         self.record(Transition::Node(Versions::new(before, Some(&node))));
         self.state.list_node(&node);
-        // An equal key in another spelling would stay.
+        // Remove first, or the map would keep the old spelling of the key.
         self.state.nodes.remove(&node.name);
         self.state.nodes.insert(node.name.clone(), Arc::new(entry));
         self.touch_node(&node.name);
     }
 
-    /// Counts a node no more, and removes what leads to it: its id, address and name's end.
+    /// Removes a node from the totals and from the ID, address and suffix indexes.
     fn unlist_node(&mut self, node: &Node) {
         self.state.tally.count_node(node, false);
         if let Some(id) = node.id {
@@ -180,7 +183,7 @@ impl NodeEntry {
 }
 
 impl Catalog {
-    /// Counts a node, and adds what leads to it: its id, address and name's end.
+    /// Adds a node to the totals and to the ID, address and suffix indexes.
     pub(in crate::catalog) fn list_node(&mut self, node: &Node) {
         self.tally.count_node(node, true);
         if let Some(id) = node.id {
@@ -203,7 +206,7 @@ fn renamed(old: &Instance, node: &NodeName) -> Arc<Instance> {
     })
 }
 
-/// A name with dots, in ASCII lower case, from its end to its start.
+/// Returns the name reversed and in ASCII lower case, if it contains a dot.
 fn reversed_if_dotted(name: &NodeName) -> Option<Box<[u8]>> {
     let mut folded = name.folded();
     folded.reverse();

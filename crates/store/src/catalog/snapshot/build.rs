@@ -1,8 +1,8 @@
-//! Makes a whole state from its entries, as a snapshot has them: in order, and with the indexes
-//! that they had.
+//! Builds a catalog from the entries of a snapshot, which arrive in order and with their original
+//! indexes.
 //!
-//! Whatever is no part of an entry is made anew here, by the same rules as after a change, so that
-//! the state is the one that the log gives. Slots are new and empty: nothing is published yet.
+//! Derived data is rebuilt by the same rules as after a change, so the result equals the state that
+//! the log produces. Slots are new and empty, since nothing is published yet.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub(super) struct InstanceRow {
     pub(super) modify_index: Index,
 }
 
-/// A node with what is on it, as it comes.
+/// Collects the instances and checks of a node as they are decoded.
 #[derive(Debug)]
 pub(super) struct Host {
     entry: NodeEntry,
@@ -32,18 +32,19 @@ pub(super) struct Host {
     checks: Vec<CheckEntry>,
 }
 
-/// A node whose checks are where they belong. It needs nothing of the state that it will be in.
+/// A node whose checks are attached to their instances. It does not depend on the rest of the
+/// catalog.
 #[derive(Debug)]
 pub(crate) struct WholeNode {
-    /// Without the instances.
+    /// The node's entry, without its instances.
     entry: NodeEntry,
-    /// Each with its own checks.
+    /// Each instance with its own checks.
     instances: Vec<(InstanceRow, Vec<Arc<CheckEntry>>)>,
     pub(super) tally: Tally,
 }
 
 impl Host {
-    /// A node without anything on it.
+    /// Starts a node without instances or checks.
     pub(super) fn new(entry: NodeEntry) -> Self {
         Self {
             entry,
@@ -62,7 +63,7 @@ impl Host {
         Ok(())
     }
 
-    /// Adds a check, of the node or of an instance that is or will be on it.
+    /// Adds a check of the node, or of an instance that may be added later.
     pub(super) fn check(&mut self, row: CheckEntry) -> Result<(), Broken> {
         let last = self.checks.last();
         if last.is_some_and(|last| last.check.id >= row.check.id) {
@@ -72,7 +73,7 @@ impl Host {
         Ok(())
     }
 
-    /// Everything is there: brings checks and instances together.
+    /// Completes the node by attaching the checks to their instances.
     pub(super) fn close(self) -> Result<WholeNode, Broken> {
         let (checks, held) = attach(self.checks, &self.instances)?;
         let mut tally = Tally::default();
@@ -102,8 +103,7 @@ impl Host {
     }
 }
 
-/// A state in the making. First come all services, then each node with what is on it; each of these
-/// in the order of its key.
+/// A catalog under construction. Expects all services first and then the nodes, each in key order.
 #[derive(Debug, Default)]
 pub(super) struct Builder {
     state: Catalog,
@@ -120,7 +120,7 @@ impl Builder {
         self.services.add(entry)
     }
 
-    /// Adds a node. The services of what is on it are there.
+    /// Adds a node. The services of its instances must have been added.
     pub(super) fn node(&mut self, hosted: WholeNode) -> Result<(), Broken> {
         self.pace.step();
         let mut entry = hosted.entry;
@@ -150,7 +150,7 @@ impl Builder {
         Ok(())
     }
 
-    /// The state, once all is there.
+    /// Returns the completed catalog.
     pub(super) fn finish(mut self, tables: Tables) -> Result<Catalog, Broken> {
         self.services.finish(&mut self.state)?;
         self.state.tables = tables;
@@ -158,7 +158,7 @@ impl Builder {
     }
 }
 
-/// Every check, and for each instance its own.
+/// All checks of a node, and those of each instance.
 type CheckLists = (Vec<Arc<CheckEntry>>, Vec<Vec<Arc<CheckEntry>>>);
 
 fn attach(checks: Vec<CheckEntry>, instances: &[InstanceRow]) -> Result<CheckLists, Broken> {
@@ -172,7 +172,7 @@ fn attach(checks: Vec<CheckEntry>, instances: &[InstanceRow]) -> Result<CheckLis
             let place = place.map_err(|_| Broken("a check without its service"))?;
             let owner = &instances[place].service.id;
             if id.same_spelling(owner) {
-                // In memory once.
+                // Share the ID's allocation.
                 *id = owner.clone();
             }
             own = held.get_mut(place);

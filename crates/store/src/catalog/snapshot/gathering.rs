@@ -1,5 +1,5 @@
-//! The services of a state in the making. Their instances come node by node, so each is put aside
-//! at its service, and the services are made whole at the end, one beside the other.
+//! The services of a catalog under construction. Instances arrive node by node, so they are
+//! collected per service, and the services are completed in parallel at the end.
 
 use std::collections::HashMap;
 use std::panic::resume_unwind;
@@ -17,24 +17,24 @@ use crate::catalog::parallel;
 use crate::catalog::state::{Catalog, ServiceEntry};
 use crate::catalog::tally::Tally;
 
-/// Services in the order of their names, and where each of them is.
+/// Services in name order, with a lookup by name.
 #[derive(Debug, Default)]
 pub(super) struct ServiceBuilders {
     all: Vec<ServiceBuilder>,
     places: HashMap<ServiceName, usize>,
-    /// Tags that services began to have, in ASCII lower case.
+    /// The tags of all services, in ASCII lower case.
     tags: Multiset<Arc<str>>,
     tally: Tally,
 }
 
-/// One service, and what runs of it.
+/// One service and its instances so far.
 #[derive(Debug)]
 struct ServiceBuilder {
-    /// Without the instances.
+    /// The service's entry, without its instances.
     entry: ServiceEntry,
-    /// In their order.
+    /// The instances, in order.
     instances: Vec<Arc<Instance>>,
-    /// How many at the end have the same tags, which are not counted yet.
+    /// The number of trailing instances with identical tags that have not been counted yet.
     alike: u32,
 }
 
@@ -55,8 +55,8 @@ impl ServiceBuilders {
         Ok(())
     }
 
-    /// Adds an instance that `make` makes of its registration, which shares with its service what
-    /// both have. It comes after those of its service that are here.
+    /// Adds the instance that `make` builds from `service`, after sharing its strings with the
+    /// service entry. It must sort after the service's earlier instances.
     pub(super) fn host(
         &mut self,
         mut service: Service,
@@ -65,6 +65,7 @@ impl ServiceBuilders {
         let place = self.places.get(&service.name);
         let gathering = place.and_then(|place| self.all.get_mut(*place));
         let gathering = gathering.ok_or(Broken("an instance without its service"))?;
+        // Count tags once per run of instances that have the same ones, not once per instance.
         let same_tags = |last: &Arc<Instance>| last.service.tags == service.tags;
         if !gathering.instances.last().is_some_and(same_tags) {
             gathering.count(&mut self.tags, &mut self.tally);
@@ -91,7 +92,7 @@ impl ServiceBuilders {
             let counting = || Multiset::of_sorted(addresses(&self.all));
             let counting = thread::Builder::new().spawn_scoped(scope, counting);
             let made = parallel::map(&self.all, ServiceBuilder::set);
-            // Where the system refuses a thread, this one does all of it.
+            // If the thread could not be spawned, do its work here.
             let addresses = match counting {
                 Ok(counting) => counting.join().unwrap_or_else(|panic| resume_unwind(panic)),
                 Err(_) => Multiset::of_sorted(addresses(&self.all)),
@@ -108,7 +109,7 @@ impl ServiceBuilders {
     }
 }
 
-/// The services' addresses, in order.
+/// Returns the addresses of all instances, sorted.
 fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
     let count = all.iter().map(|gathering| gathering.instances.len()).sum();
     let mut addresses = Vec::with_capacity(count);
@@ -126,7 +127,8 @@ fn addresses(all: &[ServiceBuilder]) -> Vec<AddressEntry<ServiceName>> {
 }
 
 impl ServiceBuilder {
-    /// Counts the tags of those at the end. `new` takes the ones that the service did not have.
+    /// Counts the tags of the trailing instances. Tags that are new to the service are added to
+    /// `new`.
     fn count(&mut self, new: &mut Multiset<Arc<str>>, tally: &mut Tally) {
         let times = std::mem::take(&mut self.alike);
         let Some(last) = self.instances.last().filter(|_| times > 0) else {

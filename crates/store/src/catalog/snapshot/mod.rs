@@ -1,6 +1,7 @@
-//! Sections 1 to 3 of a snapshot: the indexes, all services, then each node with what is on it.
+//! Sections 1 to 3 of a snapshot: the indexes, all services, then each node with its instances and
+//! checks.
 //!
-//! Coordinates lie with their nodes here, where earlier builds look for them: see [`NodeAnnex`].
+//! Coordinates are stored with their nodes, where earlier builds expect them: see [`NodeAnnex`].
 
 mod build;
 mod gathering;
@@ -23,19 +24,20 @@ const TABLES: Section = 1;
 const SERVICES: Section = 2;
 const NODES: Section = 3;
 
-/// Whether this module reads the section.
+/// Returns whether this module reads the section.
 pub(crate) fn has(section: Section) -> bool {
     matches!(section, TABLES..=NODES | END)
 }
 
-/// Clears the count of changes, which upgraded servers began at different points.
+/// Returns the state without its change counter, which upgraded servers started at different
+/// points.
 pub(crate) fn comparable(state: &State) -> State {
     let mut state = state.clone();
     Arc::make_mut(&mut state.catalog).tables.instance_changes = 0;
     state
 }
 
-/// Writes the sections, and counts their entries.
+/// Writes the catalog's sections and returns their entry counts.
 pub(crate) fn write(
     state: &State,
     chunks: &mut ChunkWriter<'_, impl io::Write>,
@@ -71,12 +73,12 @@ pub(crate) enum Entry {
     Tables(Heads),
     Service(ServiceEntry),
     Node(Box<WholeNode>),
-    /// An entry of a later table, which is only counted here.
+    /// An entry of one of the generic tables, which is only counted here.
     Later,
     End(Counts),
 }
 
-/// Entries on their way.
+/// Decodes snapshot entries into batches.
 #[derive(Debug, Default)]
 pub(crate) struct EntryDecoder {
     /// The node that instances and checks are added to.
@@ -118,7 +120,7 @@ impl EntryDecoder {
         Ok(())
     }
 
-    /// The open node is whole.
+    /// Completes the current node, if there is one.
     fn close(&mut self) -> Result<(), Broken> {
         if let Some(host) = self.open.take() {
             self.portion.push(Entry::Node(Box::new(host.close()?)));
@@ -162,7 +164,7 @@ impl StateBuilder {
         Ok(())
     }
 
-    /// Completes `state`, which has the later tables.
+    /// Adds the catalog to `state`, which already holds the generic tables.
     pub(crate) fn finish(self, mut state: State) -> Result<State, SnapshotError> {
         if self.told != Some(self.found) {
             return Err(Broken(SHORT).into());

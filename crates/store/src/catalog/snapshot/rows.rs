@@ -1,5 +1,5 @@
-//! The fields of a snapshot's entries: what the state knows beside the model. As those of the model
-//! they are for ever: see the invariants of `store::stored`.
+//! The encoding of the catalog's snapshot entries: the model plus its indexes. Like the model's
+//! encoding, it must never change: see the invariants of `store::stored`.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use crate::catalog::instance::{CheckEntry, Instance};
 use crate::catalog::state::{NodeEntry, ServiceEntry, Tables};
 use crate::stored::{Decoder, Encoder, Record, Stored, StoredError, record};
 
-/// Another table, which has one field in the header of a snapshot and one in the entry of each node.
+/// A table that is stored inside the catalog's sections, with one field in the snapshot header and
+/// one in each node's entry.
 pub(crate) trait NodeAnnex {
     fn put_head(&self, fields: &mut Record<'_>);
 
@@ -62,14 +63,14 @@ impl Heads {
     }
 }
 
-/// How much there is.
+/// The number of entries of each kind in a snapshot.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
     pub(super) services: u64,
     pub(super) nodes: u64,
     pub(super) instances: u64,
     pub(super) checks: u64,
-    /// Entries of later tables.
+    /// Entries of the generic tables.
     pub(crate) later: u64,
 }
 
@@ -97,7 +98,7 @@ pub(super) fn take_service(from: &mut Decoder<'_>) -> Result<ServiceEntry, Store
     })
 }
 
-/// An entry of the section of nodes: each begins with its number.
+/// An entry of the nodes section. Each starts with a type tag.
 #[derive(Debug)]
 pub(super) enum NodePart {
     Node(NodeEntry),

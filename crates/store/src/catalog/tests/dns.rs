@@ -1,4 +1,4 @@
-//! What DNS sees: slots, views, their order and counts.
+//! Tests of what DNS sees: slots, views, and their order and counts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -196,7 +196,7 @@ fn a_slot_lives_until_its_name_goes() {
     let slot = catalog.reader.dns().service(b"web").unwrap();
     catalog.change([on("n1", Some(service("b", "WEB", &[], "")), vec![])]);
     assert_eq!(slot.load().as_ref().unwrap().all.registered(), 2);
-    // Gone and back within one command: the name never went.
+    // Removed and re-added within one command, so readers never see the name missing.
     catalog.change([
         deregister_node("n1"),
         registration(

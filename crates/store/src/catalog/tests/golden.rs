@@ -1,8 +1,8 @@
-//! Files in the stored forms of this format version, which every later build must read.
+//! Golden files in the current stored format, which every later build must be able to read.
 //!
-//! They are under `tests/vectors/stored`. A change that these tests do not survive breaks the log
-//! and the snapshots of everybody who upgrades: make new files beside the old ones instead, never
-//! in their place. If a file is missing, `all_golden_files_exist` writes it and fails.
+//! The files are under `tests/vectors/stored`. A change that fails these tests breaks the log and
+//! snapshots of everyone who upgrades, so add new files and never replace old ones. If a file is
+//! missing, `all_golden_files_exist` writes it and fails.
 
 use std::fs;
 use std::path::PathBuf;
@@ -52,7 +52,7 @@ fn full_check() -> Check {
     check
 }
 
-/// Each kind of operation, with all fields and with none.
+/// Returns each kind of operation, with all fields set and with none.
 fn commands() -> Vec<(&'static str, Command)> {
     let small = registration(node("n2", ""), None, Vec::new());
     let full = registration(full_node(), Some(full_service()), vec![full_check()]);
@@ -85,7 +85,7 @@ fn commands() -> Vec<(&'static str, Command)> {
         .collect()
 }
 
-/// Kinds that came later, in files of their own.
+/// Returns the kinds that were added later, which have their own files.
 fn later_commands() -> Vec<(&'static str, Command)> {
     let (mut service, mut check) = (full_service(), full_check());
     service.rest = Rest::new(*b"\x81\xa4Tags\x90");
@@ -98,7 +98,8 @@ fn later_commands() -> Vec<(&'static str, Command)> {
     vec![("register_rest.command", command)]
 }
 
-/// A catalog in which these commands were applied, and in which something of each kind has gone.
+/// Returns a catalog with these commands applied, from which an entry of each kind has been
+/// removed.
 fn catalog() -> Store {
     let mut catalog = Store::new();
     for (_, command) in commands() {
@@ -131,7 +132,7 @@ fn stored_commands_of_this_format_are_read() {
         let octets = fs::read(path(file)).unwrap();
         let command = decode(&octets).unwrap();
         assert_eq!(format!("{command:?}"), format!("{expected:?}"), "{file}");
-        // Servers of one release write the same, whichever of them leads.
+        // Servers of one release write identical bytes, whichever of them is the leader.
         assert_eq!(encode(&expected), octets, "{file}");
     }
 }
@@ -146,7 +147,7 @@ fn a_snapshot_of_this_format_is_read() {
     let text = |catalog: &Store| format!("{:?}", catalog.reader.state());
     assert_eq!(text(&restored), text(&expected));
     assert_eq!(snapshot_octets(), octets);
-    // So do they agree on what they hold.
+    // The digest must be stable too, since servers compare it.
     let digest = restored.reader.state().digest();
     assert_eq!(digest, 0x9532_5949_0b6e_d017);
 }

@@ -1,4 +1,4 @@
-//! Which index each change moves, and so whom it wakes.
+//! Tests of which indexes each change advances, and so which watchers it wakes.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -50,7 +50,7 @@ fn catalog() -> Store {
     catalog
 }
 
-/// The keys whose index `operation` moves, which must be those that it wakes.
+/// Returns the keys whose index `operation` advances, and asserts that exactly those are woken.
 fn moved(catalog: &mut Store, operation: Operation) -> Vec<&'static str> {
     let keys = keys();
     let before = catalog.reader.state();

@@ -1,4 +1,4 @@
-//! Tests of the catalog through its public face: a writer, a reader and their views.
+//! Tests of the catalog through its public interface: a writer, a reader and the DNS views.
 
 mod dns;
 mod golden;
@@ -20,7 +20,7 @@ use super::{Deregistration, Operation as Change, Registration, WatchKey as Key};
 use crate::coordinate::{Coordinates, Location};
 use crate::{Command, Operation, Outcome, Reader, Scope, Writer, open_server};
 
-/// A catalog whose log is written by hand.
+/// A store whose log the test writes directly.
 struct Store {
     writer: Writer,
     reader: Reader,
@@ -42,7 +42,7 @@ impl Store {
         outcomes.pop().unwrap()
     }
 
-    /// Applies operations that must not be refused.
+    /// Applies operations that must not be rejected.
     fn change<const N: usize>(&mut self, operations: [Operation; N]) -> Index {
         match self.apply(operations.into()) {
             Outcome::Applied { index, .. } => index,
@@ -128,7 +128,7 @@ fn registration(node: Node, service: Option<Service>, checks: Vec<Check>) -> Ope
     })))
 }
 
-/// Registers without changing the node.
+/// Builds a registration that leaves the node unchanged.
 fn on(node_name: &str, service: Option<Service>, checks: Vec<Check>) -> Operation {
     Operation::Catalog(Change::Register(Box::new(Registration {
         node: node(node_name, ""),
@@ -138,7 +138,7 @@ fn on(node_name: &str, service: Option<Service>, checks: Vec<Check>) -> Operatio
     })))
 }
 
-/// `node` is this many seconds away from where everybody starts.
+/// Returns a coordinate for `node` that is `seconds` away from the origin.
 fn located(node: NodeName, seconds: u8) -> Location {
     let mut coordinate = Coordinate::START;
     coordinate.vector[0] = seconds.into();

@@ -1,6 +1,7 @@
-//! Random command sequences against a naive model, and views against those made from nothing.
+//! Compares random command sequences with a naive model, and incrementally updated views with
+//! rebuilt ones.
 //!
-//! Long, since model, generators and the checks that compare them are of no use apart.
+//! Long, because the model, the generators and the comparisons are only useful together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -35,7 +36,7 @@ const ADDRESSES: [&str; 7] = [
 ];
 const CHECKS: [&str; 5] = ["c1", "C1", "c2", "serfHealth", "_node_maintenance"];
 
-/// A catalog that one can see is right.
+/// A catalog that is simple enough to be obviously correct.
 #[derive(Clone, Debug, Default)]
 struct Model(BTreeMap<NodeName, ModelNode>);
 
@@ -49,7 +50,7 @@ struct ModelNode {
 }
 
 impl Model {
-    /// Whether the command was carried out.
+    /// Returns whether the command was applied.
     fn apply(&mut self, operations: &[Operation]) -> bool {
         let before = self.clone();
         let done = operations.iter().all(|operation| match operation {
@@ -128,8 +129,7 @@ impl Model {
         true
     }
 
-    /// Whether `node`, known under another name, takes that of a dead one, which goes with all that
-    /// is on it.
+    /// Returns whether the machine with `id` may use the name `node`.
     fn owns(&self, id: NodeId, node: &NodeName) -> bool {
         self.0.get(node).is_none_or(|owner| {
             let agent = owner.checks.get(&name("serfHealth"));
@@ -138,6 +138,8 @@ impl Model {
         })
     }
 
+    /// Returns whether `node`, known under another name, takes over the name of a dead node, which
+    /// is then removed.
     fn is_taken_over(&self, node: &Node) -> bool {
         let elsewhere =
             |entry: &ModelNode| entry.node.id == node.id && entry.node.name != node.name;
@@ -173,7 +175,7 @@ impl Model {
         true
     }
 
-    /// What a read of `key` shows, as text.
+    /// Renders what a read of `key` returns.
     fn seen(&self, key: &Scope) -> Vec<String> {
         let mut lines = Vec::new();
         for entry in self.0.values() {
@@ -264,7 +266,7 @@ pub(super) fn keys() -> Vec<Scope> {
     keys
 }
 
-/// Whether what the key names exists.
+/// Returns whether the entry that the key refers to exists.
 fn exists(state: &State, key: &Scope) -> bool {
     match key {
         Scope::Catalog(Key::Nodes | Key::Services | Key::Checks) => true,
@@ -323,7 +325,8 @@ fn any_node() -> impl Strategy<Value = Node> {
 
 fn any_operation() -> impl Strategy<Value = Operation> {
     let service = prop::option::weighted(0.7, any_service());
-    // Each id once: of two checks with one id the last wins, and a repetition then is a change.
+    // Use each ID once: with duplicates the last check wins, so repeating the command would be a
+    // change.
     let checks = vec(any_check(), 0..3).prop_map(|checks| {
         let by_id: BTreeMap<_, _> = checks.into_iter().map(|c| (c.id.clone(), c)).collect();
         by_id.into_values().collect()
@@ -405,7 +408,7 @@ fn check_contents(state: &State, model: &Model) {
     );
 }
 
-/// What is counted along the way is what there is.
+/// Checks the running totals against a full count.
 fn check_tally(state: &State, model: &Model) {
     assert_eq!(state.catalog.node_count(), model.0.len());
     assert_eq!(
@@ -426,7 +429,7 @@ fn check_tally(state: &State, model: &Model) {
     assert_eq!(state.catalog.octets(), octets(state));
 }
 
-/// What all entries of a state take, counted one by one.
+/// Sums the sizes of all entries of a state.
 fn octets(state: &State) -> u64 {
     let nodes = state.catalog.nodes().map(|entry| {
         let instances = entry.instances().map(|it| size::of_instance(&it.service));
@@ -522,7 +525,7 @@ pub(super) fn check_views(catalog: &Store) {
     }
 }
 
-/// Order, ranges and duplicates against a scan.
+/// Checks order, ranges and duplicates against a full scan.
 fn check_subset(subset: &Subset) {
     let all: Vec<_> = subset.eligible(false).instances().iter().collect();
     assert!(all.windows(2).all(|pair| pair[0].compare(pair[1]).is_lt()));
@@ -551,11 +554,12 @@ fn check_subset(subset: &Subset) {
     }
 }
 
-/// Applies `operations` as one command, and checks every index against what it stands for.
+/// Applies `operations` as one command, and checks that each index advances when its data changes.
 fn step(catalog: &mut Store, model: &mut Model, operations: Vec<Operation>) {
     let keys = keys();
     let (old, old_model) = (catalog.reader.state(), model.clone());
-    // What comes and goes within one command moves indexes without a trace.
+    // An entry that is added and removed within one command advances indexes without a visible
+    // change.
     let single = match &*operations {
         [Operation::Catalog(Change::Register(one))] => {
             let taken_over = !one.skip_node_update && old_model.is_taken_over(&one.node);

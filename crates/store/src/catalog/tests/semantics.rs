@@ -1,4 +1,4 @@
-//! What registrations and deregistrations mean.
+//! Tests of the semantics of registration and deregistration.
 
 use herald_types::NodeName;
 

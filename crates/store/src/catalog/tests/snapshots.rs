@@ -1,4 +1,5 @@
-//! Snapshots: the same state by log and by snapshot, and what readers see when one is installed.
+//! Tests that log and snapshot produce the same state, and of what readers see when a snapshot is
+//! installed.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -27,7 +28,7 @@ fn text(catalog: &Store) -> String {
     format!("{:?}", catalog.reader.state())
 }
 
-/// Whether two catalogs are one in everything that can be seen.
+/// Asserts that two catalogs are equal in everything observable.
 fn assert_same(one: &Store, other: &Store) {
     let (left, right) = (one.reader.state(), other.reader.state());
     for key in keys() {
@@ -39,7 +40,7 @@ fn assert_same(one: &Store, other: &Store) {
     check_views(other);
 }
 
-/// Gives the octets one by one.
+/// A reader that returns one byte at a time.
 struct Drops<'a>(&'a [u8]);
 
 impl Read for Drops<'_> {
@@ -69,7 +70,7 @@ proptest! {
         let mut whole = Store::new();
         apply_all(&mut whole, &log[..cut]);
         let written = octets(&whole.reader.state());
-        // One has nothing yet, the other a part of what the snapshot has.
+        // Install once into an empty store, and once into a store that has a prefix of the log.
         for start in [0, behind] {
             let mut other = Store::new();
             apply_all(&mut other, &log[..start]);
@@ -109,7 +110,7 @@ proptest! {
         }
         let mut started = Store { writer: recovery.finish(), reader };
         assert_same(&whole, &started);
-        // It goes on like any other.
+        // The recovered store keeps working like any other.
         apply_all(&mut whole, &log);
         apply_all(&mut started, &log);
         assert_same(&whole, &started);
@@ -160,7 +161,7 @@ proptest! {
         }
         mend(&mut changed);
         if let Ok(state) = read(&mut &changed[..]) {
-            // Whatever is let through holds together.
+            // A snapshot that is accepted must be consistent.
             let mut other = Store::new();
             if state.applied() > Index::ZERO {
                 other.writer.install(state).unwrap();
@@ -170,7 +171,7 @@ proptest! {
     }
 }
 
-/// Makes the checksums right, as far as there are chunks.
+/// Recomputes the checksums of all complete chunks.
 fn mend(octets: &mut [u8]) {
     let mut at = 10;
     while let Some(head) = octets.get(at..at + 8) {
@@ -228,7 +229,7 @@ fn errors_say_what_is_wrong() {
         cut,
         format!("the snapshot is cut off after {} octets", whole.len() - 1)
     );
-    // Everything but the end, whose chunk has a head of 8, 5 octets and a checksum.
+    // Drop the end chunk: an 8-byte header, 5 bytes of payload and a checksum.
     let cut = error(&whole[..whole.len() - 17]);
     assert!(matches!(cut, SnapshotError::Cut { .. }), "{cut}");
     let change = |place: usize, octet: u8| {
@@ -334,7 +335,7 @@ fn workers_that_hold_slots_see_what_is_installed() {
     let view = kept.load().clone().unwrap();
     catalog.writer.install(restored(&new)).unwrap();
 
-    // The slot that is linked is the one that was, with the newest view.
+    // The same slot is still linked, and holds the latest view.
     assert!(Arc::ptr_eq(&slot, &dns.service(b"web").unwrap()));
     assert!(Arc::ptr_eq(
         &slot,
@@ -349,11 +350,11 @@ fn workers_that_hold_slots_see_what_is_installed() {
         .map(|i| i.node.name.clone())
         .collect();
     assert_eq!(nodes, [name::<NodeName>("n2")]);
-    // A name that went is empty and unlinked; one that came is linked.
+    // A removed name is empty and unlinked; an added name is linked.
     assert!(gone.load().is_none());
     assert!(dns.node(b"n1").is_none());
     assert!(dns.service(b"db").unwrap().load().is_some());
-    // What did not change was not made anew.
+    // Unchanged views were not rebuilt.
     assert!(Arc::ptr_eq(&view, kept.load().as_ref().unwrap()));
     assert_eq!(reader.applied(), Index(3));
 }
@@ -430,7 +431,7 @@ fn an_older_or_different_state_is_not_installed() {
         assert_eq!(corrupt.index, other.reader.applied());
         assert_eq!(text(&catalog), before);
     }
-    // The same at the same position is nothing new.
+    // Installing the same state at the same index changes nothing.
     let slot = catalog.reader.dns().service(b"web").unwrap();
     catalog.writer.install(restored(&same)).unwrap();
     assert!(Arc::ptr_eq(

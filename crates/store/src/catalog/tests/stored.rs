@@ -1,4 +1,4 @@
-//! Stored forms: what goes in comes out, and nothing else is taken for it.
+//! Tests that the stored encoding round-trips, and that invalid input is rejected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::*;
 use crate as store;
 use crate::stored::{StoredError, decode, encode};
 
-/// Text as users write it, in many lengths.
+/// Generates strings of various lengths, as users might write them.
 fn any_text() -> impl Strategy<Value = String> {
     prop_oneof![
         2 => Just(String::new()),
@@ -198,12 +198,12 @@ fn any_command() -> impl Strategy<Value = Command> {
     })
 }
 
-/// Names compare without case, their spelling shows in the text only.
+/// Names compare case-insensitively, so their letter case only shows in the `Debug` output.
 fn text(value: &dyn std::fmt::Debug) -> String {
     format!("{value:?}")
 }
 
-/// `octets` as a command's body and all around it as it should be.
+/// Wraps a command body in a valid frame.
 fn framed(format: u16, kind: u16, body: &[u8]) -> Vec<u8> {
     let mut octets = format.to_le_bytes().to_vec();
     octets.extend(kind.to_le_bytes());
@@ -272,7 +272,7 @@ proptest! {
             changed[place] = octet;
         }
         let kind = u16::from_le_bytes([octets[2], octets[3]]);
-        // What is read all the same is a command like any other.
+        // Whatever still decodes must round-trip like any other command.
         if let Ok(read) = decode(&framed(1, kind, &changed)) {
             prop_assert_eq!(text(&decode(&encode(&read)).unwrap()), text(&read));
         }
@@ -280,7 +280,7 @@ proptest! {
 
 }
 
-/// Whether one flipped bit is seen to be damage.
+/// Returns whether flipping one bit is reported as damage.
 fn is_found_out(octets: &[u8], place: usize, bit: u8) -> bool {
     let mut changed = octets.to_vec();
     changed[place] ^= 1 << bit;
@@ -324,7 +324,7 @@ fn a_record_without_its_later_fields_reads_with_defaults() {
     let command = decode(&octets).unwrap();
     let expected = registration(node("db1", ""), None, Vec::new());
     assert_eq!(command.operations, [expected]);
-    // And this is how it is written.
+    // Encoding omits the same fields.
     assert_eq!(encode(&command), octets);
 }
 

@@ -1,4 +1,4 @@
-//! Recorded calls, and what is refused.
+//! Tests against recorded calls, and of rejected requests.
 
 use proptest::prelude::*;
 
@@ -79,7 +79,7 @@ async fn reads_are_answered_as_recorded() {
         }
         register(&fixture, "nobody-knows-where").await;
         let answer = fixture.call(&call.method, &call.request).await.unwrap();
-        // The index is that of another log; all else is the same.
+        // The recorded index comes from another log; everything else must match.
         let mut found: LocationsReply<'_> = read(&answer);
         assert!(found.meta.index > 0);
         found.meta.index = expected.meta.index;
@@ -245,7 +245,7 @@ async fn a_blocking_read_wakes_for_its_node_only() {
     assert!(reply.meta.index > index);
 }
 
-/// Whether it still waits after it has been looked at once.
+/// Returns whether the future is still pending after one poll.
 async fn futures_are_pending<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
     std::future::poll_fn(|context| {
         std::task::Poll::Ready(future.as_mut().poll(context).is_pending())

@@ -31,7 +31,7 @@ fn numbers_beyond_the_dimensions_are_counted_and_not_kept() {
     (0..1_000).for_each(|_| writer.float(1.0));
     let vector: Vector = read(&octets).unwrap();
     assert_eq!((vector.count, vector.as_slice()), (1_000, &[][..]));
-    // The size is announced, but nothing follows.
+    // The array declares a length, but no elements follow.
     assert!(read::<Vector>(&[0xdd, 0xff, 0xff, 0xff, 0xff]).is_err());
 }
 

@@ -1,4 +1,4 @@
-//! Keys of the pools.
+//! Tests of keyring operations.
 
 use super::*;
 use crate::wire::Map;
@@ -14,13 +14,13 @@ fn sorted(mut reply: KeyringReply<'_>) -> KeyringReply<'_> {
 
 #[tokio::test]
 async fn a_list_of_keys_is_answered_as_recorded() {
-    // The recordings have a server and an agent, without encryption.
+    // The recordings were made with one server and one agent, without encryption.
     let fixture = Fixture::new().await.with_agent("rcli").await;
     let calls = calls("Internal.KeyringOperation");
     assert_eq!(calls.len(), 2);
     for call in &calls {
         let answer = fixture.call(&call.method, &call.request).await.unwrap();
-        // Go writes the keys of maps in any order.
+        // Go writes map keys in random order.
         let expected = sorted(read(&call.response));
         assert_eq!(answer, written(&expected));
         assert_eq!(written(&expected).len(), call.response.len());

@@ -1,4 +1,4 @@
-//! Recorded calls, dumps and what wakes them, and events.
+//! Tests of recorded calls, dumps and their blocking queries, and events.
 
 mod keys;
 
@@ -20,7 +20,7 @@ use crate::wire::{CheckServiceNodesReply, NodeDumpReply, QueryOptions};
 
 const FILES: [&str; 2] = ["agent_internal.json", "check_internal.json"];
 
-/// The recorded calls of one method, without those that access control refuses.
+/// Returns the recorded calls of one method that were made with ACLs disabled.
 fn calls(method: &str) -> Vec<Recorded> {
     let calls = FILES.into_iter().flat_map(recorded);
     calls
@@ -28,7 +28,7 @@ fn calls(method: &str) -> Vec<Recorded> {
         .collect()
 }
 
-/// A node with an instance and its check, as the test client of the recordings registers it; its
+/// Builds a node with one instance and its check, as the recorded test client registers it. All
 /// names end in `suffix`.
 fn registration(suffix: &str, id: &str) -> Registration {
     let service = Service {
@@ -81,7 +81,7 @@ async fn register(fixture: &Fixture, registration: Registration) -> u64 {
     fixture.write(operation).await.0
 }
 
-/// A registration of a small node without anything on it.
+/// Builds the registration of a node without services or checks.
 fn bare(node: &str) -> Registration {
     let mut bare = registration("x", "00000000-0000-4000-8000-000000000001");
     bare.node.id = None;
@@ -90,7 +90,7 @@ fn bare(node: &str) -> Registration {
     bare
 }
 
-/// The same node with an instance and a check.
+/// Builds the registration of a node with an instance and a check.
 fn full(node: &str) -> Registration {
     let mut full = registration("x", "00000000-0000-4000-8000-000000000001");
     full.node = bare(node).node;
@@ -105,7 +105,7 @@ async fn a_node_is_shown_as_recorded() {
     ];
     for (suffix, id, index) in nodes {
         let fixture = Fixture::new().await;
-        // Other writes come first, so that the indexes are the recorded ones.
+        // Pad with other writes, so that the indexes match the recorded ones.
         while fixture.methods.api.reader().applied().0 < index - 1 {
             register(&fixture, bare("other")).await;
         }
@@ -116,14 +116,14 @@ async fn a_node_is_shown_as_recorded() {
         let shows = |call: &&Recorded| read::<NodeRequest<'_>>(&call.request).node == name;
         let call = calls.iter().find(shows).unwrap();
         let answer = fixture.call(&call.method, &call.request).await.unwrap();
-        // The client that was recorded registered a service with nil for no further addresses.
-        // Agents send an empty map, compare what they read with that, and so are given one.
+        // The recorded client sent nil for the service's tagged addresses. Agents send an empty map
+        // and compare it with what they read back, so herald returns an empty map.
         let recorded = with_map(&call.response, b"TaggedAddresses\xc0\xa4Tags");
         assert_eq!(answer, recorded, "{name}");
     }
 }
 
-/// The same with an empty map for the nil in the middle of `part`, which is in it once.
+/// Replaces the nil inside `part`, which must occur exactly once, with an empty map.
 fn with_map(octets: &[u8], part: &[u8]) -> Vec<u8> {
     let mut octets = octets.to_vec();
     let places = octets.windows(part.len()).enumerate();
@@ -169,7 +169,7 @@ fn services_request(index: u64, filter: &str) -> ServiceDumpRequest<'_> {
     }
 }
 
-/// The nodes of a dump, each with the number of its services and checks.
+/// Returns the nodes of a dump, each with its number of services and checks.
 fn nodes_of(reply: &[u8]) -> Vec<(String, usize, usize)> {
     let reply: NodeDumpReply<'_> = read(reply);
     let rows = reply.dump.unwrap_or_default().into_iter();
@@ -181,7 +181,7 @@ fn nodes_of(reply: &[u8]) -> Vec<(String, usize, usize)> {
     .collect()
 }
 
-/// The instances of a dump: node, id and the number of checks.
+/// Returns the instances of a dump: node, ID and number of checks.
 fn instances_of(reply: &[u8]) -> Vec<(String, String, usize)> {
     let reply: CheckServiceNodesReply<'_> = read(reply);
     let rows = reply.nodes.unwrap_or_default().into_iter();
@@ -284,7 +284,7 @@ async fn filters_leave_rows_out() {
     }
 }
 
-/// Whether `future` still waits after it has been looked at.
+/// Returns whether `future` is still pending after one poll.
 async fn waits<F: Future>(mut future: Pin<&mut F>) -> bool {
     poll_fn(|context| Poll::Ready(future.as_mut().poll(context).is_pending())).await
 }
@@ -403,7 +403,7 @@ proptest! {
         on_fixture(async |fixture| {
             for method in METHODS {
                 let method = format!("Internal.{method}");
-                // No such octets name the datacenter, so that none of these reads waits.
+                // Random bytes never name the datacenter, so none of these reads blocks.
                 drop(fixture.call(&method, &body).await);
             }
         });

@@ -1,8 +1,8 @@
-//! Chooses instances: a uniform shuffle without replacement of those that are eligible, drawn one
-//! by one, so that the cost follows what is answered and not what is registered.
+//! Selects instances: a uniform shuffle of the eligible ones, drawn lazily without replacement, so
+//! that the cost depends on the size of the answer and not of the service.
 //!
-//! Equal records are drawn once: when an instance is drawn, all that would give the same record
-//! leave with it. They stand side by side, so they leave as one interval.
+//! Duplicate records are drawn only once: drawing an instance removes all that would produce the
+//! same record. Those are adjacent, so they are removed as one interval.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -14,16 +14,16 @@ use herald_store::catalog::index::{Eligible, Family, InstanceView, Sequence, Tar
 
 use super::random::Random;
 
-/// Up to this many records the drawn intervals are kept in a sorted list.
+/// Up to this many records, the drawn intervals are tracked in a sorted list.
 const FEW: usize = 128;
-/// From this many records on, a list of all numbers pays off,
+/// Minimum number of records for which a list of all indexes pays off.
 const LISTED_MIN: usize = 8;
-/// as long as it is at most this many times as long as the answer may be.
+/// Maximum ratio of that list's length to the number of records in the answer.
 const LISTED_RATIO: usize = 16;
-/// Most ranges that a choice is drawn from: one for each family.
+/// Maximum number of ranges that a selection draws from: one per address family.
 const SPANS_MAX: usize = 4;
 
-/// The record that each instance gives.
+/// The kind of record that each instance produces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A.
@@ -39,7 +39,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Whether an instance can give such a record.
+    /// Returns whether an instance can produce this kind of record.
     pub(crate) fn fits(self, instance: &InstanceView) -> bool {
         match self {
             Self::V4 => instance.v4.is_some(),
@@ -51,7 +51,7 @@ impl Kind {
     }
 }
 
-/// Positions among eligible instances, in ascending order without overlap.
+/// Ranges of positions among the eligible instances, ascending and non-overlapping.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Spans {
     list: [Range<usize>; SPANS_MAX],
@@ -59,7 +59,7 @@ pub(crate) struct Spans {
 }
 
 impl Spans {
-    /// The instances that can give records of `kind`.
+    /// Returns the ranges of the instances that can produce records of `kind`.
     pub(crate) fn of(eligible: &Eligible, kind: Kind, only_passing: bool) -> Self {
         let mut spans = Self::default();
         let families: &[Family] = match kind {
@@ -92,12 +92,12 @@ impl Spans {
         }
     }
 
-    /// Number of positions.
+    /// Returns the number of positions.
     pub(crate) fn total(&self) -> usize {
         self.total
     }
 
-    /// All positions.
+    /// Iterates over all positions.
     pub(crate) fn positions(&self) -> impl Iterator<Item = usize> {
         self.list.iter().flat_map(Clone::clone)
     }
@@ -118,31 +118,31 @@ impl Spans {
 enum Key {
     Address(IpAddr),
     Endpoint(IpAddr, u16),
-    /// Of a name, a hash of 128 bits.
+    /// A 128-bit hash of a name, and a port.
     Named(u128, u16),
 }
 
-/// Space that choices reuse, so that none is allocated in the steady state.
+/// Buffers that selections reuse, so that the steady state does not allocate.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
     /// Start and length of drawn intervals, in ascending order.
     drawn: Vec<(usize, usize)>,
-    /// Records drawn so far, where some may be equal.
+    /// Records drawn so far, if there may be duplicates.
     seen: Vec<Key>,
     seen_many: HashSet<Key>,
-    /// Numbers not drawn yet.
+    /// Indexes not drawn yet.
     undrawn: Vec<usize>,
-    /// Places of a shuffle that differ from the order before it.
+    /// The entries of a shuffle that have moved from their original index.
     moved: HashMap<usize, usize>,
     /// Starts of runs of equal records in shuffled order.
     runs: Vec<(f64, usize)>,
-    /// Positions to choose from, where not all in the spans are.
+    /// The positions to select from, if only some of those in the spans qualify.
     listed: Vec<usize>,
 }
 
 impl Scratch {
-    /// Narrows the next choice to positions in `spans` whose instance passes `filter`. Their
-    /// number.
+    /// Restricts the next selection to the positions in `spans` whose instance passes `filter`, and
+    /// returns their number.
     pub(crate) fn list(
         &mut self,
         eligible: &Eligible,
@@ -160,22 +160,22 @@ impl Scratch {
     }
 }
 
-/// How the shuffle is drawn.
+/// The algorithm used to draw the shuffle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Order {
-    /// Few draws: a number among those not drawn, mapped past the drawn intervals.
+    /// Few draws: pick an index among those not drawn, and map it past the drawn intervals.
     Few,
-    /// About as many draws as there are instances, no equal records: a list of all numbers.
+    /// About as many draws as instances, and no duplicates: draw from a list of all indexes.
     Listed,
-    /// Many draws, no equal records: Fisher and Yates, with only the moved places kept.
+    /// Many draws and no duplicates: a Fisher-Yates shuffle that stores only the moved entries.
     Many,
-    /// Many draws with equal records: all runs, shuffled by their lengths.
+    /// Many draws with duplicates: shuffle all runs, weighted by their lengths.
     Runs,
-    /// No shuffle: the listed positions, one after the other.
+    /// No shuffle: yield the listed positions in order.
     Given,
 }
 
-/// A choice being drawn. Yields positions among the eligible with their instances.
+/// A selection in progress. Yields eligible instances with their positions.
 pub(crate) struct Selection<'v, 't> {
     instances: &'v Sequence<Arc<InstanceView>>,
     spans: Spans,
@@ -185,15 +185,15 @@ pub(crate) struct Selection<'v, 't> {
     scratch: &'t mut Scratch,
     random: &'t mut Random,
     order: Order,
-    /// Numbers that stand for what can be drawn: 0 to this.
+    /// The number of indexes to draw from.
     total: usize,
-    /// How many of them are left.
+    /// How many of them remain.
     left: usize,
 }
 
 impl<'v, 't> Selection<'v, 't> {
-    /// A choice from `spans`, or from the positions listed in `scratch` if `is_listed`. No more
-    /// than `capacity` records are expected to be asked for.
+    /// Starts a selection from `spans`, or from the positions listed in `scratch` if `is_listed`.
+    /// The caller is expected to take at most `capacity` records.
     pub(crate) fn new(
         eligible: &'v Eligible,
         kind: Kind,
@@ -245,7 +245,7 @@ impl<'v, 't> Selection<'v, 't> {
         selection
     }
 
-    /// Makes a choice that keeps the order of `positions`.
+    /// Starts a selection that preserves the order of `positions`.
     #[cold]
     pub(crate) fn in_order(
         eligible: &'v Eligible,
@@ -268,7 +268,7 @@ impl<'v, 't> Selection<'v, 't> {
         }
     }
 
-    /// Whether there is anything to draw.
+    /// Returns whether there is anything left to draw.
     pub(crate) fn is_possible(&self) -> bool {
         self.left > 0
     }
@@ -345,8 +345,8 @@ impl<'v, 't> Selection<'v, 't> {
         }
     }
 
-    /// Orders the starts of all runs as the first of each would come in a shuffle of instances: a
-    /// run of twice the length is first twice as often (Efraimidis and Spirakis, 2006).
+    /// Orders the runs as their first members would appear in a shuffle of all instances: a run
+    /// twice as long comes first twice as often (Efraimidis and Spirakis, 2006).
     fn shuffle_runs(&mut self) {
         self.scratch.runs.clear();
         self.scratch.seen_many.clear();
@@ -358,14 +358,14 @@ impl<'v, 't> Selection<'v, 't> {
             self.scratch.runs.push((key, start));
             start += length;
         }
-        // Drawn from the end: the greatest key is first.
+        // Runs are drawn from the end, so the greatest key comes first.
         self.scratch.runs.sort_unstable_by(|left, right| {
             left.0.partial_cmp(&right.0).unwrap_or(Ordering::Equal)
         });
         self.left = self.scratch.runs.len();
     }
 
-    /// The numbers around `number` whose instances give the same record.
+    /// Returns the range around `number` whose instances produce the same record.
     fn run(&self, number: usize) -> Option<Range<usize>> {
         self.instance(number)?;
         let before = self.equal_steps(number, number, |step| number - step);
@@ -373,8 +373,8 @@ impl<'v, 't> Selection<'v, 't> {
         Some(number - before..number + after + 1)
     }
 
-    /// How many numbers next to `number` give the same record, at most `limit`: doubles its steps,
-    /// then halves them. `at` is the number some steps away.
+    /// Counts the neighbours of `number` that produce the same record, up to `limit`, by
+    /// exponential and then binary search. `at` maps a distance to an index.
     fn equal_steps(&self, number: usize, limit: usize, at: impl Fn(usize) -> usize) -> usize {
         let Some(instance) = self.instance(number) else {
             return 0;
@@ -400,8 +400,8 @@ impl<'v, 't> Selection<'v, 't> {
         least
     }
 
-    /// Whether no record drawn before equals that of `instance`: equal ones may also stand apart,
-    /// one passing and the other warning.
+    /// Returns whether the record of `instance` has not been drawn yet. Duplicates need not be
+    /// adjacent, since one may be passing and the other warning.
     fn is_new(&mut self, instance: &InstanceView) -> bool {
         let Some(key) = key(self.kind, instance) else {
             return true;
@@ -432,8 +432,8 @@ impl<'v> Iterator for Selection<'v, '_> {
     }
 }
 
-/// Whether `other`, which is near `instance` in the order of a subset, gives the same record and so
-/// does everything between them.
+/// Returns whether `other`, which is near `instance` in a subset's order, produces the same record,
+/// as does everything between them.
 fn stands_beside(kind: Kind, instance: &InstanceView, other: &InstanceView) -> bool {
     let alike = instance.family() == other.family()
         && instance.warning == other.warning
@@ -466,7 +466,7 @@ fn key(kind: Kind, instance: &InstanceView) -> Option<Key> {
     }
 }
 
-/// A hash without regard to case (FNV-1a of 128 bits); `what` tells nodes from hosts.
+/// A case-insensitive 128-bit FNV-1a hash. `namespace` distinguishes node names from host names.
 fn hash(what: u8, name: &[u8]) -> u128 {
     let mut state = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128;
     for octet in [what].iter().chain(name) {

@@ -5,7 +5,7 @@ use herald_types::{Address, Status};
 use super::*;
 use crate::tests::world::World;
 
-/// A service whose instances are at these addresses, the last octets of 10.1.x.x.
+/// Builds a service whose instances have these addresses, numbered within 10.1.x.x.
 fn service(addresses: impl IntoIterator<Item = usize>) -> World {
     let mut world = World::new();
     world.node("n1", "10.0.0.1");
@@ -23,7 +23,7 @@ fn with_eligible<R>(world: &World, then: impl FnOnce(&Eligible) -> R) -> R {
     then(slot.load().as_ref().unwrap().all.eligible(false))
 }
 
-/// Draws everything; the addresses in order.
+/// Draws all instances, and returns the method used and the addresses in order.
 fn draw(eligible: &Eligible, capacity: usize, random: &mut Random) -> (Order, Vec<IpAddr>) {
     let mut scratch = Scratch::default();
     let spans = Spans::of(eligible, Kind::V4, false);
@@ -63,7 +63,7 @@ fn every_way_of_drawing_draws_each_instance_once() {
 #[test]
 fn equal_records_are_drawn_once_wherever_they_stand() {
     let mut random = Random::from_seed(4);
-    // Runs of 1 to 60, some parts of which warn.
+    // Runs of 1 to 60 instances, some of which are in warning state.
     let addresses = (1..=60_usize).flat_map(|run| std::iter::repeat_n(run, run));
     let mut world = service(addresses);
     for number in (0..1800).step_by(37) {
@@ -80,7 +80,7 @@ fn equal_records_are_drawn_once_wherever_they_stand() {
     });
 }
 
-/// As in a shuffle of all instances, of which only the first with each address counts.
+/// The odds match a shuffle of all instances in which only the first with each address counts.
 #[test]
 fn an_address_of_more_instances_comes_first_more_often() {
     let mut random = Random::from_seed(5);

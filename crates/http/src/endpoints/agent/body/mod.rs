@@ -1,7 +1,7 @@
-//! Bodies of registrations at the agent.
+//! Request bodies for registrations and check updates on the agent.
 //!
-//! Decoding takes the fields as they are; `local` checks what they mean, with the texts that
-//! clients of Consul know.
+//! Decoding only reads the fields. `local` validates them, with the error messages that Consul
+//! clients expect.
 
 use herald_base::document::{Dialect, Fields};
 use herald_local::{CheckDefinition, CheckDraft, DraftError, ServiceDefinition, ServiceDraft};
@@ -20,9 +20,9 @@ pub(crate) struct CheckBody(CheckDraft);
 /// Body of `PUT /v1/agent/check/update/:id`.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct UpdateBody {
-    /// The status, not yet checked.
+    /// The status, not yet validated.
     pub(crate) status: String,
-    /// The output.
+    /// The check's output.
     pub(crate) output: String,
 }
 
@@ -32,10 +32,10 @@ impl ApiBody for ServiceBody {
 }
 
 impl ServiceBody {
-    /// Checks what the fields mean.
+    /// Validates the body and converts it into a service definition.
     ///
     /// # Errors
-    /// 400: a value is not allowed.
+    /// 400: a value is invalid.
     pub(crate) fn validate(self) -> Result<ServiceDefinition, ApiError> {
         let definition = self.0.validate()?;
         let mut checks = definition.checks.iter();
@@ -50,10 +50,10 @@ impl ApiBody for CheckBody {
 }
 
 impl CheckBody {
-    /// Checks what the fields of a check that is registered by itself mean.
+    /// Validates the body and converts it into a standalone check definition.
     ///
     /// # Errors
-    /// 400: a value is not allowed.
+    /// 400: a value is invalid.
     pub(crate) fn validate(self) -> Result<CheckDefinition, ApiError> {
         let definition = self.0.validate()?;
         definition.validate_url()?;

@@ -214,7 +214,7 @@ fn what_follows_the_body_is_ignored() {
     assert!(service(r#"{"Name":"a"} junk"#).is_ok());
 }
 
-/// Each body is refused with 400 and this text.
+/// Asserts that each body is rejected with 400 and the given message.
 fn refuses(cases: &[(&str, &str)]) {
     for (body, expected) in cases {
         let expected = format!("400 {expected}");
@@ -415,7 +415,7 @@ const FIELDS: &[&str] = &[
     "lan",
 ];
 
-/// 400 or nothing.
+/// Returns the error's status code, or `None` on success.
 fn status<T>(result: Result<T, ApiError>) -> Option<u16> {
     result.err().map(|error| error.status().as_u16())
 }
