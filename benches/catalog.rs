@@ -62,14 +62,14 @@ fn memory() {
 fn snapshot(state: &State, instances: usize) {
     let mut bytes = Vec::new();
     let start = clock::monotonic();
-    snapshot::write(state, &mut bytes).expect("memory takes all");
+    snapshot::write(state, &mut bytes).expect("writing to memory cannot fail");
     let written = start.elapsed();
     let start = clock::monotonic();
     let restored = snapshot::read(&mut &bytes[..]).expect("was just written");
     let read = start.elapsed();
     let (mut writer, reader) = open_server();
     let start = clock::monotonic();
-    writer.install(restored).expect("it is newer than nothing");
+    writer.install(restored).expect("the catalog is empty");
     let installed = start.elapsed();
     let start = clock::monotonic();
     assert_eq!(reader.state().digest(), state.digest());

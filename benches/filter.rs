@@ -45,7 +45,7 @@ fn rows(criterion: &mut Criterion) {
         bencher.iter(|| health_rows(&state, &datacenter).map(black_box).count());
     });
     for (name, text) in FILTERS {
-        let filter = Filter::parse(text, RowKind::Health).expect("the filter is in order");
+        let filter = Filter::parse(text, RowKind::Health).expect("the filter is valid");
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
                 let rows = health_rows(&state, &datacenter);

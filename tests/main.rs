@@ -2,7 +2,7 @@
 
 #![expect(
     clippy::unwrap_used,
-    reason = "a test whose help fails should stop right there"
+    reason = "a failing helper should stop the test immediately"
 )]
 
 mod agent;

@@ -102,7 +102,7 @@ pub(crate) fn apply(writer: &mut Writer, operations: impl IntoIterator<Item = Op
         (Index(index), command)
     });
     let outcomes = writer.apply(batch.collect());
-    outcomes.expect("the log is in order");
+    outcomes.expect("the indexes are consecutive");
 }
 
 /// Registers node `number` with an address of its own and one metadata pair.

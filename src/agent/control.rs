@@ -135,7 +135,7 @@ impl Control for AgentControl {
         let raft = self.raft.clone();
         Box::pin(async move {
             let Some(raft) = raft else {
-                let reason = "this agent is no server".to_owned();
+                let reason = "this agent is not a server".to_owned();
                 return Err(RemoveError { reason });
             };
             let removed = raft.change(Change::Remove([id.into()].into())).await;

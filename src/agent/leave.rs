@@ -45,7 +45,7 @@ impl EndSignal {
         let mut told = self.0.subscribe();
         let end = told.wait_for(Option::is_some).await;
         let end = end.ok().and_then(|end| end.clone());
-        end.expect("the sender is held by self, and it was waited for a reason")
+        end.expect("self holds the sender, and wait_for saw a reason")
     }
 }
 

@@ -222,7 +222,7 @@ fn field<'a>(text: &'a str, name: &str) -> &'a str {
     found.map_or("", |(_, value)| value.trim())
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+#[expect(clippy::cast_precision_loss, reason = "only used for display")]
 fn percent(part: u64, whole: u64) -> f64 {
     if whole == 0 {
         return 0.0;

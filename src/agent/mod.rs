@@ -269,7 +269,7 @@ impl Agent {
 
 #[expect(
     clippy::too_many_lines,
-    reason = "the order of the parts is what it is about"
+    reason = "the start order is clearest in one function"
 )]
 async fn start_parts(
     config: &Config,

@@ -16,36 +16,36 @@ const KIB: f64 = 1024.0;
 /// Registers all process metrics.
 pub(super) fn show(metrics: &Metrics) {
     let build = [("version", VERSION), ("revision", REVISION)];
-    metrics.show_info("build", "Which build this is", build);
+    metrics.show_info("build", "Version and revision of this build", build);
     if !Path::new("/proc/self/stat").exists() {
         return;
     }
     metrics.show_standard(
         "process_resident_memory_bytes",
-        "Memory that the process takes",
+        "Resident memory size in bytes",
         || status("VmRSS:") * KIB,
     );
     metrics.show_standard(
         "process_virtual_memory_bytes",
-        "Addresses that the process has reserved",
+        "Virtual memory size in bytes",
         || status("VmSize:") * KIB,
     );
     metrics.show_standard("process_open_fds", "Open descriptors", open_descriptors);
     metrics.show_standard(
         "process_max_fds",
-        "Descriptors that may be open",
+        "Maximum number of open file descriptors",
         descriptors_max,
     );
     metrics.show_standard("process_threads", "Threads", || status("Threads:"));
     metrics.show_standard_sum(
         "process_cpu_seconds",
-        "Time that processors spent on the process",
+        "Total user and system CPU time in seconds",
         cpu_seconds,
     );
     let start = start_seconds();
     metrics.show_standard(
         "process_start_time_seconds",
-        "When the process began, since 1970",
+        "Start time of the process in seconds since the Unix epoch",
         move || start,
     );
 }
@@ -60,7 +60,7 @@ fn descriptors_max() -> f64 {
     figure(&read("/proc/self/limits"), "Max open files")
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+#[expect(clippy::cast_precision_loss, reason = "only used for display")]
 fn open_descriptors() -> f64 {
     // Exclude the descriptor used to read the directory.
     fs::read_dir("/proc/self/fd").map_or(f64::NAN, |open| open.count().saturating_sub(1) as f64)

@@ -67,7 +67,7 @@ enum ReloadFailure {
     Answers(#[from] dns::SettingsError),
     #[error("the agent is still starting")]
     Starting,
-    #[error("reading the configuration was given up")]
+    #[error("reading the configuration was aborted")]
     GivenUp,
 }
 
@@ -98,7 +98,8 @@ impl Reloader {
     /// continues if the future is dropped, so a cancelled request cannot stop it halfway.
     pub(super) fn begin(self: &Arc<Self>) -> ReloadFuture {
         let Ok(turn) = Arc::clone(&self.turns).try_acquire_owned() else {
-            let reason = format!("{RELOADS_MAX} reloads are under way, which is the limit");
+            let reason =
+                format!("{RELOADS_MAX} reloads are already in progress, which is the limit");
             return Box::pin(std::future::ready(Err(ReloadError { reason })));
         };
         let (tell, told) = oneshot::channel();
@@ -182,7 +183,7 @@ impl Reloader {
             }
             Err(error) => tracing::error!(
                 target: "herald::agent",
-                "DNS does not follow a change of interfaces: {error}"
+                "cannot apply a change of interfaces to DNS: {error}"
             ),
         }
     }

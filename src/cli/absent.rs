@@ -8,15 +8,17 @@ use super::Exit;
 /// Returns the error for an unsupported command, or `None` if `name` is not one.
 pub(super) fn refusal(name: &str) -> Option<Exit> {
     let reason = match name {
-        "snapshot" => "not there yet: herald does not hand out snapshots",
+        "snapshot" => "not supported yet: herald cannot save or restore snapshots",
         "acl" | "login" | "logout" => "not offered: herald has no access control lists",
-        "config" => "not offered: configuration entries are for a service mesh, and herald is none",
+        "config" => {
+            "not offered: configuration entries are for a service mesh, which herald is not"
+        }
         "connect" => "not offered: herald is not a service mesh",
         "debug" => "not offered: `herald info` and `herald monitor` show what an agent does",
-        "intention" => "not offered: intentions are for a service mesh, and herald is none",
+        "intention" => "not offered: intentions are for a service mesh, which herald is not",
         "peering" => "not offered: herald has no cluster peering",
-        "tls" => "not offered: certificates are made with a tool of their own, such as openssl",
-        "troubleshoot" => "not offered: it examines a service mesh, and herald is none",
+        "tls" => "not offered: create certificates with a dedicated tool, such as openssl",
+        "troubleshoot" => "not offered: it examines a service mesh, which herald is not",
         _ => return None,
     };
     Some(anyhow!("The command {name:?} is {reason}.").into())

@@ -21,7 +21,7 @@ pub(super) const COMMANDS: [Command; 3] = commands! {
 };
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Shows what the catalog holds.";
+    let about = "Shows the contents of the catalog.";
     dispatch_below("catalog", about, &COMMANDS, arguments)
 }
 

@@ -78,7 +78,7 @@ impl Connection {
         if address.is_secure() {
             client.tls = Some(TlsClient::new(&self.tls()?)?);
         } else if let Some(flag) = self.flag_of_tls() {
-            eprintln!("{flag} has no effect: {address} is asked without TLS");
+            eprintln!("{flag} has no effect: {address} is queried without TLS");
         }
         Ok(client)
     }
@@ -87,7 +87,7 @@ impl Connection {
     pub(super) fn address(&self) -> Result<HttpAddress> {
         let address = match (&self.http_addr, &self.rpc_addr) {
             (Some(_), Some(_)) => {
-                bail!("Either -http-addr or -rpc-addr says whom to ask, not both.")
+                bail!("Specify either -http-addr or -rpc-addr, not both.")
             }
             (Some(address), None) => address.parse()?,
             (None, Some(address)) => rpc_address(address)?,

@@ -70,7 +70,7 @@ async fn show(agent: &Agent, stay: bool) -> Result<()> {
     let dns = *agent.dns_addresses().first().context("DNS is off")?;
     let http = *agent.http_addresses().first().context("HTTP is off")?;
     say(&format!(
-        "An agent runs: HTTP on {http}, DNS on {dns} (UDP and TCP)."
+        "An agent is running: HTTP on {http}, DNS on {dns} (UDP and TCP)."
     ));
     let stage = Stage {
         dns,
@@ -82,7 +82,7 @@ async fn show(agent: &Agent, stay: bool) -> Result<()> {
     if stay {
         stage.keep(http).await?;
     } else {
-        say("All answers were as they must be. (herald demo -stay keeps the agent running.)");
+        say("All answers were as expected. (herald demo -stay keeps the agent running.)");
     }
     Ok(())
 }
@@ -111,7 +111,7 @@ impl Stage {
     }
 
     async fn show_all(&self) -> Result<()> {
-        say("DNS answers all three in the same instant:");
+        say("DNS returns all three immediately:");
         let answer = self.dig("hello.service.consul SRV").await?;
         expect("ports", &answer.ports(), &INSTANCES.map(|(.., port)| port))?;
         expect_glue(&answer, INSTANCES.len())?;
@@ -128,7 +128,7 @@ impl Stage {
         say(&format!("The check of {failed} fails:"));
         let path = format!("/v1/agent/check/fail/service:{failed}?note=out%20of%20order");
         self.put(&path, &Value::Null).await?;
-        say("From now on nobody is sent there:");
+        say("DNS no longer returns that instance:");
         let answer = self.dig("hello.service.consul SRV").await?;
         expect("ports", &answer.ports(), &rest.map(|(.., port)| port))?;
         expect_glue(&answer, rest.len())

@@ -41,7 +41,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
             let explanation: Value = block_on(client.get(&path))?.context(error)?;
             print(&format!("{explanation:#}\n"));
         }
-        other => return Err(anyhow::anyhow!("-format {other:?} is none of text, json").into()),
+        other => return Err(anyhow::anyhow!("-format {other:?} must be text or json").into()),
     }
     Ok(())
 }
@@ -56,7 +56,7 @@ fn path(question: &[String]) -> Result<String> {
         )),
         [] => bail!("A name is needed, as in: herald explain web.service.consul SRV"),
         [..] => bail!(
-            "Only a name and a type are taken, {} were given",
+            "Only a name and a type are allowed, {} were given",
             question.len()
         ),
     }

@@ -113,7 +113,7 @@ fn unknown(name: &str, command: &Command, flag: &str) -> String {
     let names: Vec<&str> = shown.filter_map(Arg::get_long).collect();
     let advice = match nearest(flag, &names) {
         Some(meant) => format!(", did you mean -{meant}?"),
-        None => format!(" (herald {name} -h shows those that are)"),
+        None => format!(" (herald {name} -h lists the flags)"),
     };
     format!("flag provided but not defined: -{flag}{advice}")
 }
@@ -391,7 +391,7 @@ mod tests {
         for (line, message) in [
             (
                 "-nope",
-                "flag provided but not defined: -nope (herald sample -h shows those that are)",
+                "flag provided but not defined: -nope (herald sample -h lists the flags)",
             ),
             (
                 "--dns-prot=1",

@@ -108,33 +108,33 @@ const COMMANDS: [Command; 30] = commands! {
     "catalog" => catalog::run[catalog::COMMANDS]: "Shows datacenters, nodes and services",
     "completion" => completion::run(completion::Options): "Prints completions for a shell",
     "container" => container::run(container::Options): "Runs a command as the first process of a container",
-    "demo" => demo::run(demo::Options): "Starts an agent, registers services and asks its DNS",
+    "demo" => demo::run(demo::Options): "Starts an agent, registers services and queries them over DNS",
     "event" => event::run(event::Options): "Sends an event to the agents of a datacenter",
     "exec" => exec::run(exec::Options): "Runs a command on the agents that allow it",
-    "explain" => explain::run(explain::Options): "Says why a DNS question gets its answer",
+    "explain" => explain::run(explain::Options): "Explains how a DNS question is answered",
     "force-leave" => force_leave::run(force_leave::Options):
-        "Declares that a failed member has left",
+        "Marks a failed member as left",
     "forward-config" => forward_config::run(forward_config::Options):
-        "Prints settings that make a resolver ask herald",
+        "Prints resolver settings that forward to herald",
     "history" => history::run(history::Options): "Lists what has changed, and when",
-    "info" => info::run(info::Options): "Shows figures of an agent",
-    "join" => join::run(join::Options): "Makes an agent join the cluster of others",
-    "keygen" => keygen::run(keygen::Options): "Prints a new key for the encryption of gossip",
-    "keyring" => keyring::run(keyring::Options): "Lists and changes the keys that encrypt gossip",
+    "info" => info::run(info::Options): "Shows an agent's statistics",
+    "join" => join::run(join::Options): "Makes an agent join a cluster",
+    "keygen" => keygen::run(keygen::Options): "Generates a gossip encryption key",
+    "keyring" => keyring::run(keyring::Options): "Manages gossip encryption keys",
     "kv" => kv::run[kv::COMMANDS]: "Reads, writes and deletes keys",
     "leave" => leave::run(leave::Options): "Makes an agent leave its cluster and stop",
-    "lock" => lock::run(lock::Options): "Runs a program while it holds a lock",
-    "maint" => maint::run(maint::Options): "Takes a node or a service out of service and back",
+    "lock" => lock::run(lock::Options): "Runs a program while holding a lock",
+    "maint" => maint::run(maint::Options): "Controls maintenance mode of a node or service",
     "man" => man::run(man::Options): "Writes manual pages",
     "members" => members::run(members::Options): "Lists the members of the cluster",
-    "monitor" => monitor::run(monitor::Options): "Shows the log of an agent as it is written",
-    "operator" => operator::run[operator::COMMANDS]: "Shows and removes the servers of the cluster",
-    "reload" => reload::run(reload::Options): "Makes an agent read its configuration again",
+    "monitor" => monitor::run(monitor::Options): "Streams an agent's log",
+    "operator" => operator::run[operator::COMMANDS]: "Manages the cluster's servers",
+    "reload" => reload::run(reload::Options): "Reloads an agent's configuration",
     "rtt" => rtt::run(rtt::Options): "Estimates the round-trip time between two nodes",
     "services" => services::run[services::COMMANDS]:
-        "Registers and deregisters services at an agent",
-    "status" => status::run(status::Options): "Says what is down, why, and since when",
-    "validate" => validate::run(validate::Options): "Checks configuration files",
+        "Registers and deregisters services with an agent",
+    "status" => status::run(status::Options): "Shows what is down, why, and since when",
+    "validate" => validate::run(validate::Options): "Validates configuration files",
     "version" => version::run(version::Options): "Prints the version",
     "watch" => watch::run(watch::Options):
         "Shows keys, services or events, or runs a program at each change",
@@ -205,7 +205,7 @@ fn unknown(program: &str, commands: &[Command], word: &str) -> String {
     let names: Vec<&str> = commands.iter().map(|command| command.name).collect();
     let advice = match nearest(word, &names) {
         Some(meant) => format!(", did you mean {program} {meant}?"),
-        None => format!(" ({program} -h shows those that are there)"),
+        None => format!(" ({program} -h lists the commands)"),
     };
     format!("There is no command {word:?}{advice}")
 }

@@ -48,7 +48,10 @@ fn the_command_line_reference_is_current() {
         .concat();
     let names = reads.captures_iter(&code).map(|it| it.extract::<1>().1[0]);
     for name in names.chain([ADDRESS_FILE]) {
-        assert!(page.contains(&format!("_{name}`")), "the page lacks {name}");
+        assert!(
+            page.contains(&format!("_{name}`")),
+            "the page is missing {name}"
+        );
     }
 }
 
@@ -89,7 +92,7 @@ fn section(leaf: &Leaf, common: &[(&str, Vec<Row>)]) -> String {
         paragraphs.push(table(["flag or argument", "meaning"], own));
     }
     if !links.is_empty() {
-        paragraphs.push(format!("It takes {}.\n", links.join(" and ")));
+        paragraphs.push(format!("It accepts {}.\n", links.join(" and ")));
     }
     paragraphs.join("\n")
 }

@@ -9,10 +9,10 @@ use crate::config::{Config, Flags, Format};
 /// services, checks and watches can be checked without the agent's other files, but a check needs its service.
 #[derive(Debug, clap::Parser)]
 pub(super) struct Options {
-    /// Say nothing if all is well.
+    /// Print nothing if the configuration is valid.
     #[arg(long, num_args = 0..=1, default_value_t = false)]
     quiet: bool,
-    /// Language of all files, whatever their names: hcl or json.
+    /// Format of all files, regardless of extension: hcl or json.
     #[arg(long, value_name = "language")]
     config_format: Option<Format>,
     /// Files and directories to check.

@@ -23,7 +23,7 @@ pub(super) fn port(name: &'static str) -> Key<Option<u16>> {
 
 /// Reads space-separated IP addresses. An empty list counts as unset.
 pub(super) fn ip_list(field: &mut Field<'_>) -> Option<Vec<IpAddr>> {
-    let wanted = "IP addresses as a string, with blanks between them";
+    let wanted = "IP addresses as a string, separated by spaces";
     let list = field.parse(wanted, |text| match text.strip_prefix("unix://") {
         Some(path) => Err(format!("Unix socket {path:?} is not supported yet")),
         None => expand(text)?.split_whitespace().map(read_ip).collect(),
@@ -65,7 +65,7 @@ fn read_ip(text: &str) -> Result<IpAddr, String> {
         .map_err(|_| format!("{text:?} is not an IP address"))
 }
 
-const NO_ADDRESS: &str = "no address of this machine fits";
+const NO_ADDRESS: &str = "no address of this machine matches";
 
 /// Expands the address templates in `text` for this machine. A template may yield nothing, as long
 /// as at least one address remains.
@@ -90,14 +90,14 @@ fn expand_or_empty(text: &str) -> Result<Cow<'_, str>, String> {
 const HOST_OCTETS_MAX: usize = 253;
 
 fn validate_target(target: &str) -> Result<(), String> {
-    let refuse = |reason: &str| Err(format!("{target:?} is nobody to join: {reason}"));
+    let refuse = |reason: &str| Err(format!("{target:?} is not a valid join address: {reason}"));
     if target.parse::<IpAddr>().is_ok() {
         return Ok(());
     }
     let port = if let Some(rest) = target.strip_prefix('[') {
         match rest.split_once(']') {
             Some((host, port)) if host.parse::<IpAddr>().is_ok() => port,
-            _ => return refuse("[ ] hold no IP address"),
+            _ => return refuse("the brackets must contain an IP address"),
         }
     } else {
         let (host, port) = target.split_at(target.find(':').unwrap_or(target.len()));

@@ -13,7 +13,9 @@ use super::interfaces;
 pub(super) fn choose(advertise: Option<IpAddr>, bind: IpAddr) -> Result<IpAddr, ConfigError> {
     match advertise {
         Some(address) if address.is_unspecified() => Err(ConfigError::Advertise {
-            reason: format!("advertise_addr {address} reaches nothing: name one address"),
+            reason: format!(
+                "advertise_addr {address} is a wildcard address: specify a single address"
+            ),
         }),
         Some(address) => Ok(address),
         None if !bind.is_unspecified() => Ok(bind),
@@ -32,7 +34,9 @@ type Candidate = (Ipv4Addr, String);
 pub(super) fn choose_wan(advertise: Option<IpAddr>, lan: IpAddr) -> Result<IpAddr, ConfigError> {
     match advertise {
         Some(address) if address.is_unspecified() => Err(ConfigError::Advertise {
-            reason: format!("advertise_addr_wan {address} reaches nothing: name one address"),
+            reason: format!(
+                "advertise_addr_wan {address} is a wildcard address: specify a single address"
+            ),
         }),
         Some(address) => Ok(address),
         None => Ok(lan),

@@ -133,7 +133,7 @@ fn validate_domains(answers: &dns::Options) -> Result<(), ConfigError> {
         })
         .collect();
     if alternative == Some(domain) {
-        let message = format!("domain {domain:?} is what the key domain says already");
+        let message = format!("domain {domain:?} is the same as the domain setting");
         problems.push(Problem::about("alt_domain", message));
     }
     if problems.is_empty() {

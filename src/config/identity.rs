@@ -70,7 +70,7 @@ keys! {
         /// one.
         node_id: NodeId = id => derived().shown_as("NodeID", text),
         /// Name of this agent's datacenter.
-        datacenter: Datacenter = "dc1".parse().expect("the name is a label")
+        datacenter: Datacenter = "dc1".parse().expect("dc1 is a valid datacenter name")
             => key("datacenter").shown_as("Datacenter", text),
         /// Metadata of this node. Default: none.
         meta: Meta
@@ -164,7 +164,7 @@ impl Identity {
 
     /// Rejects conflicting settings, and converts a `bootstrap_expect` of 1 into `bootstrap`.
     pub(super) fn validate(&mut self, host: &Host, tree: &Node) -> Result<(), Problem> {
-        const NO_SERVER: &str = "only a server founds a cluster: it needs -server";
+        const NO_SERVER: &str = "only a server can bootstrap a cluster: add -server";
         let expect = self.expect;
         let refuse = |key, message: &str| Err(tree.problem(key, message));
         if expect > 0 && self.bootstrap {
@@ -183,7 +183,7 @@ impl Identity {
             return refuse("bootstrap", NO_SERVER);
         }
         if self.server && host.server_port.is_none() {
-            let text = "agents find a server by this port, it cannot be off";
+            let text = "cannot be disabled on a server, because agents connect to it";
             return refuse("ports.server", text);
         }
         if expect == 1 {
@@ -226,7 +226,7 @@ fn host_name() -> Result<NodeName, Problem> {
     name.parse().map_err(|error| {
         Problem::about(
             "node_name",
-            format!("the host name {name:?} does not do ({error}): {advice}"),
+            format!("the host name {name:?} is not a valid node name ({error}): {advice}"),
         )
     })
 }

@@ -98,7 +98,7 @@ impl Interface {
     /// tables.
     pub(super) fn is_in(&self, networks: &[&str]) -> bool {
         networks.iter().any(|text| {
-            let network: IpNet = text.parse().expect("the tables hold networks");
+            let network: IpNet = text.parse().expect("the tables contain valid networks");
             network.contains(&self.address)
         })
     }

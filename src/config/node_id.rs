@@ -34,7 +34,7 @@ pub(super) fn kept(data_dir: Option<&Path>) -> Result<Option<NodeId>, ConfigErro
 
 /// The node ID file cannot be written. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot keep the node id in {}: {source}", .path.display())]
+#[error("cannot save the node id in {}: {source}", .path.display())]
 pub struct NodeIdFileError {
     /// The file.
     pub path: PathBuf,

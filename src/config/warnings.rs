@@ -52,12 +52,12 @@ fn about_count(expect: u32) -> Option<String> {
     let more = expect.saturating_add(1);
     match expect {
         2 => Some(
-            "bootstrap_expect is 2: a cluster of two servers survives no failure of either. Take 3."
+            "bootstrap_expect is 2: a cluster of two servers survives no failure of either. Use 3."
                 .to_owned(),
         ),
         _ if expect.is_multiple_of(2) => Some(format!(
             "bootstrap_expect is {expect}: an even number of servers survives no more failures \
-             than {less} do. Take {more}."
+             than {less} do. Use {more}."
         )),
         _ => None,
     }
@@ -127,7 +127,7 @@ fn about_certificates(config: &Config) -> Option<String> {
 
 /// Warns if every user of the machine can read the gossip key.
 fn about_gossip_key(tree: &Node) -> Option<String> {
-    let what = "the key of gossip";
+    let what = "the gossip key";
     let node = tree.find("encrypt")?;
     let Value::Text(text) = &node.value else {
         return None;
@@ -137,7 +137,7 @@ fn about_gossip_key(tree: &Node) -> Option<String> {
         _ if text.is_empty() => None,
         Some(path) => about_file(Path::new(path), what),
         None if source.starts_with("flag ") => Some(
-            "The key of gossip is on the command line, where every user of this machine can read \
+            "The gossip key is on the command line, where every user of this machine can read \
              it: write it to a file and give -encrypt @file."
                 .to_owned(),
         ),

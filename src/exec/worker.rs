@@ -47,7 +47,7 @@ const SIGNALLED: i32 = -1;
 figures! {
     /// Metrics of `herald exec` jobs.
     struct Counts {
-        jobs: Counter[outcome] = "exec_jobs", "Jobs of remote execution, by outcome";
+        jobs: Counter[outcome] = "exec_jobs", "Remote execution jobs, by outcome";
     }
 }
 

@@ -33,8 +33,8 @@ figures! {
     /// Metrics of an agent's watches.
     struct Counts {
         watches: Gauge = "watches", "Watches that this agent runs";
-        runs: Counter[outcome] = "watch_handler_runs", "Runs of the handlers of watches, by outcome";
-        read_failures: Counter = "watch_read_failures", "Reads of watches that failed";
+        runs: Counter[outcome] = "watch_handler_runs", "Watch handler runs, by outcome";
+        read_failures: Counter = "watch_read_failures", "Failed watch reads";
     }
 }
 

@@ -78,7 +78,7 @@ impl Parent {
 
     async fn line(&mut self) -> String {
         let line = timeout(LIMIT, self.output.next_line()).await;
-        line.expect("it goes on in time").unwrap().unwrap()
+        line.expect("the parent responds in time").unwrap().unwrap()
     }
 }
 

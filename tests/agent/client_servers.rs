@@ -318,7 +318,7 @@ async fn a_blocking_read_at_the_client_wakes_by_a_change_at_the_server() {
         });
         pair.server.register_in_catalog(body).await;
         let woken = tokio::time::timeout(Duration::from_secs(30), waiting).await;
-        let woken = woken.expect("it wakes long before its wait is over");
+        let woken = woken.expect("the query wakes long before its timeout");
         assert!(woken.index() > index, "{path}");
         assert!(woken.text().contains("new"), "{path}: {}", woken.text());
     }

@@ -205,7 +205,7 @@ async fn the_agents_of_a_datacenter_hear_of_each_election() {
     let join = format!(r#"{{"start_join": ["{}"]}}"#, client.lan());
     let server = TestAgent::try_named("n2", &join).await.unwrap();
     let heard = tokio::time::timeout(std::time::Duration::from_secs(10), events.recv()).await;
-    let event = heard.expect("it is told in time").unwrap();
+    let event = heard.expect("the event arrives in time").unwrap();
     assert_eq!(event.name, "consul:new-leader");
     assert_eq!(event.payload, b"n2");
     server.stop().await;

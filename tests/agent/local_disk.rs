@@ -197,7 +197,7 @@ async fn what_the_disk_does_not_take_is_refused_and_changes_nothing() {
         }
         taken.push(id);
     }
-    let (id, answer) = refused.expect("the file is full at some time");
+    let (id, answer) = refused.expect("the file eventually fills up");
     assert_eq!(answer.status, 500);
     let text = answer.text();
     assert!(

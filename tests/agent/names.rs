@@ -76,7 +76,7 @@ async fn a_second_agent_with_the_name_of_a_living_one_changes_nothing_in_the_cat
     // Both agents log the conflict with both addresses, and the catalog rejects the second agent's
     // services.
     let both = ["uses the name c1", &addresses[0], &addresses[1]];
-    let refused = ["telling the catalog failed", "is reserved by node"];
+    let refused = ["syncing to the catalog failed", "is reserved by node"];
     first.lines_with(&[&both]).await;
     second.lines_with(&[&both, &refused]).await;
     let services = async || {

@@ -35,7 +35,9 @@ async fn ping(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> Vec<u8> {
         Some(answer)
     };
     let answer = tokio::time::timeout(LIMIT, talk).await;
-    answer.expect("an answer or an end").unwrap_or_default()
+    answer
+        .expect("a response or EOF in time")
+        .unwrap_or_default()
 }
 
 /// Pings over TLS as a client that trusts `authority` and presents the named client certificate, if

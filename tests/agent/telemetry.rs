@@ -213,7 +213,7 @@ mod figures {
         for line in text.lines() {
             if let Some(rest) = line.strip_prefix("# TYPE ") {
                 (family, kind) = rest.split_once(' ').unwrap();
-                assert!(families.insert(family), "{family} is there twice");
+                assert!(families.insert(family), "{family} is duplicated");
                 assert!(["counter", "gauge", "histogram"].contains(&kind), "{line}");
                 assert!(kind != "counter" || family.ends_with("_total"), "{line}");
             }
@@ -222,13 +222,13 @@ mod figures {
             }
             let (name, value) = line.rsplit_once(' ').unwrap();
             let value: f64 = value.parse().unwrap();
-            assert!(series.insert(name), "{name} is there twice");
+            assert!(series.insert(name), "{name} is duplicated");
             let suffix = name
                 .strip_prefix(family)
                 .unwrap_or_else(|| panic!("{line}"));
             let suffix = suffix.split('{').next().unwrap();
             match (kind, suffix) {
-                ("histogram", "_sum") => assert!(bucket.1, "no bucket for all before {line}"),
+                ("histogram", "_sum") => assert!(bucket.1, "no +Inf bucket before {line}"),
                 ("histogram", "_count") => (count, bucket) = (value, (0.0, false)),
                 ("histogram", "_bucket") => {
                     assert!(value >= bucket.0, "{line}");
@@ -321,7 +321,7 @@ mod monitor {
         async fn more(&mut self) -> bool {
             let mut octets = vec![0; 65_536];
             let read = tokio::time::timeout(PATIENCE, self.stream.read(&mut octets)).await;
-            let length = read.expect("something comes in time").unwrap_or(0);
+            let length = read.expect("data arrives in time").unwrap_or(0);
             self.text += &String::from_utf8_lossy(&octets[..length]);
             length > 0
         }
@@ -443,7 +443,7 @@ mod monitor {
         let mut more = Stream::open_from([127, 0, 0, 3], parts.address, "").await;
         more.until("429 Too Many Requests").await;
         let reply = get(parts.address, "/v1/agent/monitor").await;
-        let text = "too many of this address listen to the log, at most 8 may";
+        let text = "too many log streams from this address, at most 8 may";
         assert_eq!((reply.status, &*reply.text()), (429, text));
         assert_eq!(reply.header("Retry-After"), Some("1"));
         streams.remove(0);
@@ -475,7 +475,7 @@ mod monitor {
         let body = r#"{"Name": "no_host"}"#;
         let reply = put(local(http), "/v1/agent/service/register", body).await;
         assert_eq!(reply.status, 200);
-        let line = "[WARN]  local: the service's name is no host name";
+        let line = "[WARN]  local: the service name is not a valid host name";
         info.until(line).await;
         trace.until(line).await;
         // A connection that sends garbage is only logged at trace level.

@@ -155,7 +155,7 @@ async fn what_an_agent_would_not_start_with_is_not_valid() {
         assert!(said, "{}", finished.err);
         assert_eq!(finished.code, i32::from(complaint.is_some()), "{text}");
     }
-    assert!(!data.exists(), "it writes nothing");
+    assert!(!data.exists(), "validate writes nothing");
 }
 
 /// `config_all_keys.json` sets every Consul key, and `config_all_keys.unsupported` lists the
@@ -282,7 +282,7 @@ impl Running {
                     return;
                 }
             }
-            panic!("the agent ended: {banner:?}");
+            panic!("the agent exited: {banner:?}");
         };
         tokio::time::timeout(LIMIT, read)
             .await
@@ -367,13 +367,17 @@ impl Running {
     pub(crate) async fn ended(mut self) -> (i32, Duration, Vec<String>) {
         let started = herald_base::clock::monotonic();
         let status = tokio::time::timeout(LIMIT, self.child.wait()).await;
-        let status = status.expect("the agent ends in time").unwrap();
+        let status = status.expect("the agent exits in time").unwrap();
         let elapsed = started.elapsed();
         let mut rest = Vec::new();
         while let Some(line) = self.lines.next_line().await.unwrap() {
             rest.push(line);
         }
-        (status.code().expect("it ended by itself"), elapsed, rest)
+        (
+            status.code().expect("the agent was not killed by a signal"),
+            elapsed,
+            rest,
+        )
     }
 }
 
@@ -524,7 +528,7 @@ async fn signals_end_a_server_within_two_seconds_without_an_error() {
         for _ in 0..ATTEMPTS {
             let agent = Running::start(program(), &["-dev"]).await;
             let (code, elapsed, lines) = agent.end(name).await;
-            assert_eq!(code, 0, "it was told to stop, and did");
+            assert_eq!(code, 0, "a requested shutdown exits with 0");
             assert!(
                 lines.last().unwrap().ends_with("agent: Exit code: code=0"),
                 "{lines:?}"
@@ -783,14 +787,14 @@ async fn the_demonstration_stays_if_asked_and_says_what_to_type() {
                 return;
             }
         }
-        panic!("it ended");
+        panic!("the demo exited");
     };
     tokio::time::timeout(LIMIT, read)
         .await
-        .expect("it comes to the end in time");
+        .expect("the demo reaches its last step in time");
     signal(child.id().unwrap(), "TERM");
     let status = tokio::time::timeout(LIMIT, child.wait()).await;
-    assert!(status.expect("it ends in time").unwrap().success());
+    assert!(status.expect("the demo exits in time").unwrap().success());
 }
 
 #[tokio::test]

@@ -56,7 +56,7 @@ async fn an_agent_whose_authority_is_not_trusted_is_told_nothing() {
     let plain = format!("-http-addr={}", agent.http_address());
     let finished = herald(&["members", &plain, &file]).await;
     let notice = format!(
-        "-ca-file has no effect: {} is asked without TLS\n",
+        "-ca-file has no effect: {} is queried without TLS\n",
         agent.http_address()
     );
     finished.is(0, &members(&agent), &notice);
@@ -256,7 +256,7 @@ async fn the_rpc_address_of_old_guides_leads_to_the_http_interface() {
     // The flag overrides the environment variable.
     let finished = ask(&agent, &format!("catalog datacenters {flag}")).await;
     finished.is(0, "dc1\n", &notice);
-    let both = "Either -http-addr or -rpc-addr says whom to ask, not both.\n";
+    let both = "Specify either -http-addr or -rpc-addr, not both.\n";
     let finished = herald(&["members", &flag, "-http-addr=127.0.0.1:1"]).await;
     finished.is(1, "", both);
     for address in ["", "a/b", "unix:///x"] {

@@ -99,10 +99,11 @@ async fn there_is_a_manual_page_for_each_command() {
         assert_eq!(text.matches(".ds Aq").count(), 2, "{page}");
     }
     let text = std::fs::read_to_string(below.join("herald-maint.1")).unwrap();
-    let start = "herald\\-maint \\- Takes a node or a service out of service and back\n\
+    let start = "herald\\-maint \\- Controls maintenance mode of a node or service\n\
                  .SH SYNOPSIS\n\\fBherald maint\\fR [options]\n.SH DESCRIPTION\n";
     assert!(text.contains(start), "{text}");
-    let flag = "\\fB\\-reason\\fR \\fI<text>\\fR\nWhy, for people to read; only with \\-enable\n";
+    let flag =
+        "\\fB\\-reason\\fR \\fI<text>\\fR\nReason for the maintenance; only with \\-enable\n";
     assert!(text.contains(flag), "{text}");
 }
 

@@ -59,7 +59,7 @@ impl Contender {
     /// exited.
     pub(crate) async fn finish(self) -> Finished {
         let output = timeout(LIMIT, self.0.wait_with_output()).await;
-        output.expect("all of it ends in time").unwrap().into()
+        output.expect("all processes exit in time").unwrap().into()
     }
 
     fn signal(&self, name: &str) {

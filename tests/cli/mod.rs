@@ -57,7 +57,7 @@ impl From<Output> for Finished {
 
 pub(crate) async fn finish(mut command: Command) -> Finished {
     let output = tokio::time::timeout(LIMIT, command.output()).await;
-    output.expect("the program ends in time").unwrap().into()
+    output.expect("the program exits in time").unwrap().into()
 }
 
 /// Runs `herald` to completion.

@@ -34,14 +34,14 @@ async fn watching() -> (Child, TcpStream, BufReader<tokio::process::ChildStdout>
     let mut out = BufReader::new(child.stdout.take().unwrap());
     let mut line = String::new();
     let read = tokio::time::timeout(LIMIT, out.read_line(&mut line)).await;
-    read.expect("a line is shown at once").unwrap();
+    read.expect("a line is printed immediately").unwrap();
     assert_eq!(line, "one\n");
     (child, stream, out)
 }
 
 async fn code(mut child: Child) -> Option<i32> {
     let status = tokio::time::timeout(LIMIT, child.wait()).await;
-    status.expect("it ends in time").unwrap().code()
+    status.expect("the command exits in time").unwrap().code()
 }
 
 #[tokio::test]
@@ -173,11 +173,11 @@ async fn the_log_of_a_real_agent_is_shown_at_the_level_asked_for() {
         }
     });
     let line = line.await.expect("the agent logs something");
-    let part = "[WARN]  local: the service's name is no host name";
+    let part = "[WARN]  local: the service name is not a valid host name";
     assert!(line.contains(part), "{line}");
     agent.end("TERM").await;
     let finished = tokio::time::timeout(LIMIT, child.wait_with_output()).await;
-    let finished = finished.expect("it ends with the agent").unwrap();
+    let finished = finished.expect("monitor exits with the agent").unwrap();
     assert_eq!(finished.status.code(), Some(1));
     let said = String::from_utf8(finished.stderr).unwrap();
     assert_eq!(

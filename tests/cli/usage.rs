@@ -15,7 +15,7 @@ async fn without_a_command_usage_goes_to_stderr_and_127_is_the_exit_code() {
 async fn a_misspelt_command_is_told_in_one_line_with_the_nearest_name() {
     let text = "There is no command \"membrs\", did you mean herald members?\n";
     herald(&["membrs", "-wan"]).await.is(127, "", text);
-    let text = "There is no command \"nope\" (herald -h shows those that are there)\n";
+    let text = "There is no command \"nope\" (herald -h lists the commands)\n";
     herald(&["nope", "-h"]).await.is(127, "", text);
     let text = "There is no command \"node\", did you mean herald catalog nodes?\n";
     herald(&["catalog", "node"]).await.is(1, "", text);
@@ -46,7 +46,7 @@ async fn a_parent_without_subcommand_prints_its_help_and_fails() {
     let catalog = "\
 Usage: herald catalog <subcommand> [options]
 
-  Shows what the catalog holds.
+  Shows the contents of the catalog.
 
 Subcommands:
 
@@ -59,12 +59,12 @@ Subcommands:
     let services = "\
 Usage: herald services <subcommand> [options]
 
-  Registers, drains and deregisters services at an agent.
+  Registers, drains and deregisters services with an agent.
 
 Subcommands:
 
     deregister     Removes services from an agent
-    drain          Takes an instance out of the answers before it stops
+    drain          Removes an instance from lookups before it stops
     register       Adds services to an agent
 ";
     herald(&["services"]).await.is(1, "", services);
@@ -73,7 +73,7 @@ Subcommands:
 #[tokio::test]
 async fn the_version_is_printed() {
     let text = format!(
-        "herald v{}\nHTTP API, DNS and configuration as of release 1.8.7 of the reference\n",
+        "herald v{}\nHTTP API, DNS and configuration compatible with Consul 1.8.7\n",
         env!("CARGO_PKG_VERSION")
     );
     for arguments in [&["version"][..], &["-v"], &["--version"], &["-version"]] {
@@ -98,7 +98,8 @@ async fn flags_must_be_known_and_stand_after_the_command() {
 
 #[tokio::test]
 async fn commands_to_come_say_what_is_missing() {
-    let text = "The command \"snapshot\" is not there yet: herald does not hand out snapshots.\n";
+    let text =
+        "The command \"snapshot\" is not supported yet: herald cannot save or restore snapshots.\n";
     herald(&["snapshot", "get", "-x"]).await.is(1, "", text);
 }
 
@@ -108,12 +109,12 @@ async fn commands_that_are_not_offered_say_why() {
         ("acl", "herald has no access control lists"),
         (
             "config",
-            "configuration entries are for a service mesh, and herald is none",
+            "configuration entries are for a service mesh, which herald is not",
         ),
         ("connect", "herald is not a service mesh"),
         (
             "intention",
-            "intentions are for a service mesh, and herald is none",
+            "intentions are for a service mesh, which herald is not",
         ),
     ] {
         let text = format!("The command \"{name}\" is not offered: {reason}.\n");
@@ -133,7 +134,7 @@ async fn what_old_guides_type_to_join_is_understood() {
     let finished = herald(&arguments).await;
     finished.is(1, "", &format!("{notice}{refused}"));
     let finished = herald(&["join", "-nope"]).await;
-    let text = "flag provided but not defined: -nope (herald join -h shows those that are)\n";
+    let text = "flag provided but not defined: -nope (herald join -h lists the flags)\n";
     finished.is(1, "", text);
 }
 
@@ -167,10 +168,10 @@ Usage: herald validate [options] [FILES...]
   without the agent's other files, but a check needs its service
 
   -config-format=<language>
-     Language of all files, whatever their names: hcl or json
+     Format of all files, regardless of extension: hcl or json
 
   -quiet
-     Say nothing if all is well
+     Print nothing if the configuration is valid
 ";
     herald(&["validate", "-h"]).await.is(0, text, "");
     let finished = herald(&["members", "-h"]).await;

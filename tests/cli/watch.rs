@@ -23,7 +23,7 @@ fn start(address: &str, arguments: &[&str]) -> Child {
 
 async fn code(mut child: Child) -> Option<i32> {
     let status = tokio::time::timeout(LIMIT, child.wait()).await;
-    status.expect("it ends in time").unwrap().code()
+    status.expect("the command exits in time").unwrap().code()
 }
 
 #[tokio::test]

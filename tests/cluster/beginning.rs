@@ -51,8 +51,8 @@ async fn a_bootstrap_logs_no_warning_even_if_the_first_server_has_to_wait() {
         // A busy machine may cause other warnings.
         let log = server.log();
         let warnings = [
-            "telling the catalog failed",
-            "refused a connection for Raft",
+            "syncing to the catalog failed",
+            "rejected a Raft connection",
         ];
         assert!(!warnings.iter().any(|text| log.contains(text)), "{log}");
     }

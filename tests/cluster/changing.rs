@@ -283,7 +283,7 @@ async fn who_failed_keeps_its_vote_until_an_operator_takes_it() {
             return true;
         };
         let text = error.to_string();
-        let is_passing = text.contains("does not lead") || text.contains("under way");
+        let is_passing = text.contains("is not the leader") || text.contains("in progress");
         interrupted |= is_passing;
         // The next leader completes a removal that was interrupted.
         assert!(

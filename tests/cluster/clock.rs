@@ -21,8 +21,10 @@ fn put_off(server: &Server, seconds: &str) {
 /// Returns the offset of a server's clock, in hours.
 async fn hours_off(server: &Server) -> i64 {
     let host = server.get("/v1/agent/host").await.unwrap();
-    let time = host["CollectionTime"].as_u64().expect("it tells its time");
-    let seconds = |time: u64| i64::try_from(time).expect("it is not that late");
+    let time = host["CollectionTime"]
+        .as_u64()
+        .expect("the host info has a time");
+    let seconds = |time: u64| i64::try_from(time).expect("the time fits in an i64");
     let off = seconds(time / 1_000_000_000) - seconds(clock::since_epoch().as_secs());
     (off + 1_800).div_euclid(3_600)
 }

@@ -60,7 +60,7 @@ impl Drop for Disk {
 }
 
 fn text(path: &Path) -> &str {
-    path.to_str().expect("directories of tests are plain text")
+    path.to_str().expect("test directories are valid UTF-8")
 }
 
 /// Registers a large service, so that the logs grow.
@@ -76,7 +76,7 @@ async fn register_much(server: &Server, name: &str) {
 /// Returns whether the server has logged that its disk is full.
 fn is_full(server: &Server) -> bool {
     let log = server.log();
-    log.contains("stores no more writes until there is room")
+    log.contains("stores no more writes until disk space is freed")
         && log.contains("No space left on device")
 }
 
@@ -145,7 +145,12 @@ async fn a_disk_fills_up(who: Full) {
     load.finish(&cluster).await;
     if who != Full::Killed {
         // The server checks for free space once a second.
-        within(async || cluster.servers[full].log().contains("there is room again")).await;
+        within(async || {
+            cluster.servers[full]
+                .log()
+                .contains("disk space is available again")
+        })
+        .await;
     }
     // Unmount the disks before their directories are removed.
     drop(disks);
@@ -202,7 +207,7 @@ async fn a_server_whose_disk_fails_says_so_and_answers_from_memory() {
     load.goes_on_at(&[0, 1]).await;
     // The server answers from memory, and marks its answers as stale.
     let server = &mut cluster.servers[2];
-    assert!(server.log().contains("the log takes no more: "));
+    assert!(server.log().contains("the log accepts no more writes: "));
     within(async || server.extended_errors("steady").await == [3]).await;
     assert_eq!(server.figure("herald_raft_stopped").await, Some(1));
     let refused = server.register("refused", [10, 0, 0, 1].into()).await;
@@ -383,7 +388,7 @@ async fn a_half_written_snapshot_is_passed_over_or_refused() {
     fs::write(&unfinished, "hrldsnap and no more").unwrap();
     assert!(
         comes_back(&mut cluster, place).await,
-        "what was not finished does not count"
+        "a partial snapshot is ignored"
     );
     assert!(!unfinished.exists());
     load.goes_on_at(&[0, 1, 2]).await;

@@ -198,6 +198,9 @@ async fn a_server_that_is_cut_off_doubts_nobody_and_keeps_its_answers() {
             members.filter(|it| it["Status"] == 1).count() == 1
         })
         .await;
-        assert!(!lonely.log()[logged..].contains("is doubted"), "{cut:?}");
+        assert!(
+            !lonely.log()[logged..].contains("is marked unreachable"),
+            "{cut:?}"
+        );
     }
 }

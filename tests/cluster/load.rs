@@ -27,7 +27,7 @@ fn running(cluster: &TestCluster) -> Vec<usize> {
 async fn until_writable(cluster: &TestCluster, service: &str) -> Duration {
     let start = clock::monotonic();
     within(async || {
-        let server = cluster.running().next().expect("some run");
+        let server = cluster.running().next().expect("a server is running");
         server.register(service, WEB).await.is_ok()
     })
     .await;

@@ -39,7 +39,7 @@ async fn another_leads(cluster: &TestCluster, old: usize) {
 
 async fn term(cluster: &TestCluster, place: usize) -> u64 {
     let term = cluster.servers[place].figure("herald_raft_term").await;
-    term.expect("servers tell their term")
+    term.expect("servers export their term")
 }
 
 /// Asserts that the server at `cut` accepts no writes while the others do.
@@ -47,7 +47,11 @@ async fn only_the_others_go_on(cluster: &TestCluster, load: &Load, cut: usize) {
     within(async || cluster.servers[cut].leader().await.is_empty()).await;
     let before = load.acknowledged_by(cut);
     load.goes_on_at(&others(cluster, cut)).await;
-    assert_eq!(load.acknowledged_by(cut), before, "nobody has decided that");
+    assert_eq!(
+        load.acknowledged_by(cut),
+        before,
+        "a partitioned server must not acknowledge writes"
+    );
 }
 
 #[tokio::test]
@@ -94,7 +98,7 @@ async fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
     load.goes_on_at(&[0, 1, 2]).await;
     assert!(
         term(&cluster, place).await <= settled + 2,
-        "elections came to an end"
+        "elections have stopped"
     );
     load.finish(&cluster).await;
 }
@@ -212,7 +216,7 @@ async fn a_client_does_not_believe_that_something_is_missing_where_nobody_leads(
 
 #[tokio::test]
 #[ignore = "needs root, ip and nft"]
-async fn a_leader_that_returns_from_a_partition_keeps_the_sessions_of_healthy_agents() {
+async fn leader_back_from_a_partition_keeps_the_sessions_of_healthy_agents() {
     let network = Network::new("returning", 4);
     let mut cluster = network.cluster_of(3).await;
     let client = network.client(4);

@@ -75,7 +75,7 @@ async fn a_call_does_not_go_round_when_another_datacenter_has_taken_an_address_o
         .unwrap_err()
         .to_string();
     assert!(
-        error.contains("the server at its address is of dc4"),
+        error.contains("the server at that address belongs to dc4"),
         "{error}"
     );
 }

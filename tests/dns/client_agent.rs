@@ -319,6 +319,6 @@ async fn a_name_that_appears_is_found_within_two_seconds() {
     });
     found
         .await
-        .expect("a missing name is believed for a second only");
+        .expect("a negative result is cached for only a second");
     pair.stop().await;
 }

@@ -400,7 +400,7 @@ consul SOA | apex | NOERROR | the zone itself
 ns.consul A | name server | NOERROR | three servers
 service.consul A | empty non-terminal | NOERROR | RFC 8020
 web.service.dc9.consul A | unknown datacenter | NXDOMAIN | dc1
-web.service.dc2.consul A | unreachable datacenter | SERVFAIL | a lie
+web.service.dc2.consul A | unreachable datacenter | SERVFAIL | might be wrong
 2.0.0.10.in-addr.arpa PTR | reverse | NOERROR | node "a.b"
 1.0.1.10.in-addr.arpa PTR | reverse | NOERROR | service "web"
 9.9.9.10.in-addr.arpa PTR | reverse | NXDOMAIN | which no node
@@ -491,7 +491,7 @@ www.example A | static zone | SERVFAIL | zone example.
         assert_eq!(explanation.answers[1].errors, ["0: 1 instance: 1 critical"]);
         assert_eq!(
             explanation.answers[0].errors, [""; 0],
-            "there is no place for it"
+            "an extended error needs EDNS"
         );
     }
 
@@ -693,7 +693,7 @@ async fn command(agent: &TestAgent, arguments: &[&str]) -> (i32, String, String)
         .kill_on_drop(true)
         .stdin(Stdio::null());
     let output = tokio::time::timeout(Duration::from_secs(30), command.output());
-    let output = output.await.expect("the program ends in time").unwrap();
+    let output = output.await.expect("the program exits in time").unwrap();
     let text = |octets| String::from_utf8(octets).unwrap();
     let code = output.status.code().unwrap();
     (code, text(output.stdout), text(output.stderr))
@@ -774,11 +774,11 @@ async fn the_command_prints_json_and_errors() {
         ),
         (
             &["a", "A", "B"],
-            "Only a name and a type are taken, 3 were given\n",
+            "Only a name and a type are allowed, 3 were given\n",
         ),
         (
             &["-format=xml", "a"],
-            "-format \"xml\" is none of text, json\n",
+            "-format \"xml\" must be text or json\n",
         ),
         (
             &["a..b"],

@@ -68,7 +68,11 @@ async fn one_unanswered_name_costs_a_recursor_no_place() {
     let agent = using(&[first.await, public().await], json!({})).await;
     let lost = agent.ask_as(Transport::Tcp, plain("lost.example A")).await;
     assert_eq!(agent.ask("db.example A").await.data(), INSIDE);
-    assert_eq!(negative_ttl(&lost), 5, "a fallback's denial lives briefly");
+    assert_eq!(
+        negative_ttl(&lost),
+        5,
+        "NXDOMAIN from a fallback has a short TTL"
+    );
     agent.stop().await;
 }
 

@@ -200,7 +200,7 @@ async fn a_recursor_that_is_silent_or_refuses_passes_the_question_on() {
     assert_eq!(
         count(&agent, "recursor_timeouts_total").await,
         1,
-        "the silent one goes last"
+        "the unresponsive recursor is demoted"
     );
     for agent in [agent, refusing, upstream] {
         agent.stop().await;

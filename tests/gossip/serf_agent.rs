@@ -94,7 +94,7 @@ impl SerfAgent {
             .args(arguments)
             .output();
         let output = tokio::time::timeout(PATIENCE, output).await;
-        output.expect("the command ends in time").unwrap()
+        output.expect("the command exits in time").unwrap()
     }
 
     /// Runs a command that must succeed, and returns its output.

@@ -80,7 +80,7 @@ async fn only_a_refusal_fails_a_udp_check() {
     );
     let mut octets = [0; 16];
     let (length, from) = silent.recv_from(&mut octets).await.unwrap();
-    assert_eq!(length, 0, "the datagram says nothing");
+    assert_eq!(length, 0, "the datagram is empty");
     assert!(from.ip().is_loopback());
     drop(silent);
     let refused = run(udp(address.to_string())).await;

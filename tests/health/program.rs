@@ -109,7 +109,10 @@ async fn programs_do_not_get_the_tokens_and_sockets_of_their_agent() {
     let output = output().await;
     for name in withheld {
         // Do not print the output: the rest of the environment may contain secrets.
-        assert!(!output.contains(&format!("{name}=")), "{name} is given");
+        assert!(
+            !output.contains(&format!("{name}=")),
+            "{name} was inherited"
+        );
     }
 }
 
@@ -149,7 +152,7 @@ async fn what_a_program_leaves_behind_is_not_waited_for() {
     let report = tokio::time::timeout(limit, run(shell(&script))).await;
     assert_eq!(said(&report.unwrap()), "passing started\n");
     for id in written(&file, 1).await {
-        assert!(runs(&id), "what a program starts on purpose is its own");
+        assert!(runs(&id), "a script's background process is left running");
         let id = nix::unistd::Pid::from_raw(id.parse().unwrap());
         nix::sys::signal::kill(id, nix::sys::signal::Signal::SIGKILL).unwrap();
     }

@@ -103,7 +103,7 @@ mod what_is_not_there {
             (
                 "PUT",
                 "/v1/snapshot",
-                "herald does not hand out snapshots yet",
+                "herald cannot save or restore snapshots yet",
             ),
             (
                 "GET",

@@ -238,7 +238,7 @@ async fn status_has_an_exit_code_for_each_state_and_follows_them() {
     let mut lines = BufReader::new(watch.stdout.take().unwrap()).lines();
     for (status, code, headline) in [
         (None, 0, "Nothing is registered yet"),
-        (Some("passing"), 0, "All 2 services are well"),
+        (Some("passing"), 0, "All 2 services are healthy"),
         (
             Some("warning"),
             2,

@@ -278,7 +278,7 @@ async fn a_client_that_closes_its_half_learns_what_became_of_its_request() {
         );
         assert!(connection.send(text.as_bytes()).await);
         connection.finish_sending().await;
-        let reply = connection.reply_to("PUT").await.expect("an answer");
+        let reply = connection.reply_to("PUT").await.expect("a response");
         assert_eq!((reply.status, reply.text().as_str()), (200, "true"));
         assert!(connection.is_closed().await);
     }

@@ -87,7 +87,7 @@ pub(super) async fn remembers(agent: &impl Agent, name: &str, herald: &HttpAgent
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
-    waited.await.expect("it is written down within 30 s");
+    waited.await.expect("the member is persisted within 30 s");
 }
 
 /// A herald or Consul agent with its HTTP API on port 8500.
@@ -155,7 +155,7 @@ impl HttpAgent {
     async fn answers(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while tokio::net::TcpStream::connect(self.http()).await.is_err() {
-                assert!(self.process.is_running(), "the agent has ended");
+                assert!(self.process.is_running(), "the agent has exited");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
@@ -182,7 +182,7 @@ impl HttpAgent {
 
     /// Sends the DNS query `NAME TYPE`.
     pub(super) async fn ask(&self, question: &str) -> Answer {
-        let question: Question = question.parse().expect("tests ask proper questions");
+        let question: Question = question.parse().expect("the test's query is well-formed");
         let server = (self.address, 8600).into();
         let question = question.with_edns(1232);
         let answer = ask(server, Transport::Udp, &question, Duration::from_secs(10)).await;
@@ -284,7 +284,7 @@ impl SerfAgent {
     async fn answers(&self) {
         let waited = tokio::time::timeout(Duration::from_secs(30), async {
             while self.run(&["members"], &[]).await.code != 0 {
-                assert!(self.process.is_running(), "the agent has ended");
+                assert!(self.process.is_running(), "the agent has exited");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });

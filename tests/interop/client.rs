@@ -114,7 +114,7 @@ async fn a_herald_client_waits_at_a_consul_server_and_passes_its_refusals_on() {
     let mut waiting = std::pin::pin!(client.get(&path));
     let limit = std::time::Duration::from_millis(500);
     let early = tokio::time::timeout(limit, waiting.as_mut()).await;
-    assert!(early.is_err(), "it does not wait");
+    assert!(early.is_err(), "the query did not block");
     let body = json!({
         "Node": "x", "Address": "10.0.0.1", "Service": {"Service": "db", "Port": 5432}
     });
@@ -122,7 +122,7 @@ async fn a_herald_client_waits_at_a_consul_server_and_passes_its_refusals_on() {
     assert_eq!((written.status, written.text().trim()), (200, "true"));
     let limit = std::time::Duration::from_secs(15);
     let woken = tokio::time::timeout(limit, waiting).await;
-    let woken = woken.expect("it wakes long before its wait is over");
+    let woken = woken.expect("the query wakes long before its timeout");
     assert!(woken.index() > first.index());
     assert_eq!(woken.json()[0]["Service"]["Port"], 5432);
 

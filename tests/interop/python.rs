@@ -32,7 +32,7 @@ async fn drive(name: &str) {
         .kill_on_drop(true)
         .output();
     let run = tokio::time::timeout(Duration::from_secs(120), run).await;
-    let output = run.expect("the script ends in time").unwrap();
+    let output = run.expect("the script exits in time").unwrap();
     let (out, error) = (
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),

@@ -160,7 +160,7 @@ impl TestAgent {
 
     /// Sends the query `NAME TYPE` over UDP with an EDNS size of 1232 bytes.
     pub(crate) async fn ask(&self, question: &str) -> Answer {
-        let question: Question = question.parse().expect("tests ask proper questions");
+        let question: Question = question.parse().expect("the test's query is well-formed");
         self.ask_as(Transport::Udp, question.with_edns(1232)).await
     }
 

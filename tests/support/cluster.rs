@@ -96,7 +96,7 @@ impl Server {
 
     /// Starts or restarts the server with its stored arguments.
     pub(crate) fn start(&mut self) {
-        assert!(self.process.is_none(), "{} runs already", self.name);
+        assert!(self.process.is_none(), "{} is already running", self.name);
         let program = path(&self.program).to_owned();
         let mut words = self.behind.iter().chain([&program]);
         let mut command = herald_testkit::command(words.next().expect("there is the program"));
@@ -152,18 +152,22 @@ impl Server {
     #[track_caller]
     fn assert_lives(&self) {
         let lives = self.process.as_ref().is_none_or(Process::is_running);
-        assert!(lives, "{} has ended by itself", self.name);
+        assert!(lives, "{} has exited unexpectedly", self.name);
     }
 
     /// Kills the server with SIGKILL.
     pub(crate) fn kill(&mut self) {
         self.ends();
-        self.process.take().expect("it runs").kill().unwrap();
+        self.process
+            .take()
+            .expect("the server is running")
+            .kill()
+            .unwrap();
     }
 
     /// Returns the process ID.
     pub(crate) fn process_id(&self) -> u32 {
-        self.process.as_ref().expect("it runs").id()
+        self.process.as_ref().expect("the server is running").id()
     }
 
     /// Sends a signal.
@@ -172,7 +176,7 @@ impl Server {
             Signal::SIGCONT => drop(self.life.fetch_add(1, Ordering::SeqCst)),
             _ => self.ends(),
         }
-        let process = self.process.as_ref().expect("it runs");
+        let process = self.process.as_ref().expect("the server is running");
         process.signal(signal).unwrap();
     }
 
@@ -190,7 +194,7 @@ impl Server {
 
     /// Returns whether the process has exited.
     pub(crate) fn has_ended(&mut self) -> bool {
-        let process = self.process.as_mut().expect("it runs");
+        let process = self.process.as_mut().expect("the server is running");
         let ended = process.exit_status().unwrap().is_some();
         if ended {
             self.ends();
@@ -236,7 +240,7 @@ impl Server {
     /// Sends a DNS query.
     pub(crate) async fn ask(&self, question: &str) -> Answer {
         self.assert_lives();
-        let question: Question = question.parse().expect("tests ask proper questions");
+        let question: Question = question.parse().expect("the test's query is well-formed");
         let server = SocketAddr::from((self.client, 8600));
         let answer = ask(server, Transport::Udp, &question.with_edns(1232), DNS).await;
         answer.unwrap_or_else(|error| panic!("{}: {error}", self.name))
@@ -368,7 +372,7 @@ impl TestCluster {
         let mut server = self.prepare(name, number, flags);
         server.start();
         self.servers.push(server);
-        self.servers.last_mut().expect("it was put there")
+        self.servers.last_mut().expect("the server was just added")
     }
 
     /// Configures a server without starting it or adding it to the cluster.
@@ -500,7 +504,7 @@ impl TestCluster {
 }
 
 fn path(path: &Path) -> &str {
-    path.to_str().expect("directories of tests are plain text")
+    path.to_str().expect("test directories are valid UTF-8")
 }
 
 /// Polls `condition` until it returns true. The timeout is longer than that of
@@ -513,5 +517,5 @@ pub(crate) async fn within(mut holds: impl AsyncFnMut() -> bool) {
     };
     tokio::time::timeout(PATIENCE, poll)
         .await
-        .expect("it holds within two minutes");
+        .expect("the condition was not met within two minutes");
 }

@@ -87,19 +87,19 @@ impl Connection {
     pub(crate) async fn reply_to(&mut self, method: &str) -> Option<Reply> {
         tokio::time::timeout(PATIENCE, self.read_reply(method))
             .await
-            .expect("an answer in time")
+            .expect("a response arrives in time")
     }
 
     /// Reads the next response with a custom timeout, for blocking queries.
     pub(crate) async fn reply_within(&mut self, limit: Duration) -> Option<Reply> {
         let reply = tokio::time::timeout(limit, self.read_reply("GET")).await;
-        reply.expect("an answer in time")
+        reply.expect("a response arrives in time")
     }
 
     /// Returns whether the peer closes the connection without sending more.
     pub(crate) async fn is_closed(&mut self) -> bool {
         let more = tokio::time::timeout(PATIENCE, self.more()).await;
-        !more.expect("the end in time") && self.read.is_empty()
+        !more.expect("the connection closes in time") && self.read.is_empty()
     }
 
     async fn read_reply(&mut self, method: &str) -> Option<Reply> {
@@ -158,13 +158,19 @@ impl Connection {
                 let line: Vec<u8> = self.read.drain(..end + 2).collect();
                 return String::from_utf8_lossy(&line).trim().to_owned();
             }
-            assert!(self.more().await, "connection ended inside of an answer");
+            assert!(
+                self.more().await,
+                "connection closed in the middle of a response"
+            );
         }
     }
 
     async fn take(&mut self, length: usize) -> Vec<u8> {
         while self.read.len() < length {
-            assert!(self.more().await, "connection ended inside of an answer");
+            assert!(
+                self.more().await,
+                "connection closed in the middle of a response"
+            );
         }
         self.read.drain(..length).collect()
     }
@@ -196,7 +202,7 @@ pub(crate) async fn request(
     text.push_str("\r\n");
     text.push_str(body);
     connection.send(text.as_bytes()).await;
-    connection.reply_to(method).await.expect("an answer")
+    connection.reply_to(method).await.expect("a response")
 }
 
 /// Sends a GET request.

@@ -133,7 +133,7 @@ impl Load {
 
     /// Stops the load, waits for the servers to converge, and checks all invariants.
     pub(crate) async fn finish(self, cluster: &TestCluster) {
-        assert!(self.tasks.stop(HTTP).await, "the load ends");
+        assert!(self.tasks.stop(HTTP).await, "the load tasks stop");
         self.validate();
         cluster.elects().await;
         cluster.same_catalogs().await;
@@ -154,7 +154,7 @@ impl Load {
         let figure = |figure: &AtomicU64| figure.load(Ordering::SeqCst);
         let (answers, reads) = (figure(&shared.answers), figure(&shared.reads));
         eprintln!(
-            "load: {} registrations acknowledged, {} of them not shown at once, {} refused; {answers} \
+            "load: {} registrations acknowledged, {} of them not visible immediately, {} rejected; {answers} \
              answers, {reads} reads",
             acknowledged.len(),
             figure(&shared.late),

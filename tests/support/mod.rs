@@ -30,5 +30,5 @@ pub(crate) async fn eventually(mut holds: impl AsyncFnMut() -> bool) {
     };
     tokio::time::timeout(Duration::from_secs(10), poll)
         .await
-        .expect("it holds within 10 s");
+        .expect("the condition was not met within 10 s");
 }

@@ -185,7 +185,7 @@ impl Network {
     }
 
     fn machine(&self, place: usize) -> String {
-        self.namespace(u8::try_from(place + 1).expect("there are few"))
+        self.namespace(u8::try_from(place + 1).expect("fewer than 256 machines"))
     }
 }
 

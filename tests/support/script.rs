@@ -45,7 +45,7 @@ impl Script {
         let request = tokio::time::timeout(super::agent::LIMIT, self.requests.recv()).await;
         request
             .expect("a request comes in time")
-            .expect("the script goes on")
+            .expect("the server is still running")
     }
 }
 

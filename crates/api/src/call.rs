@@ -276,7 +276,7 @@ impl Api {
         self.route(context)?;
         let datacenter = self.config.datacenter_of(context);
         Err(MethodError::Invalid(format!(
-            "this request does not go to another datacenter: ask an agent of {datacenter}"
+            "this request cannot be forwarded to another datacenter: send it to an agent in {datacenter}"
         )))
     }
 

@@ -90,10 +90,12 @@ impl Capacity {
     pub fn show(&self, metrics: &Metrics) {
         for budget in [&self.catalog, &self.kv, &self.sessions].map(Arc::clone) {
             let part = budget.part;
-            #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+            #[expect(clippy::cast_precision_loss, reason = "a metric value")]
             metrics.show(
                 &format!("{part}_octets_max"),
-                &format!("Octets of {part}_octets at which nothing new enters; 0 is no limit"),
+                &format!(
+                    "Octets of {part}_octets at which new entries are rejected; 0 means unlimited"
+                ),
                 move || budget.octets_max() as f64,
             );
         }
@@ -208,7 +210,7 @@ impl Budget {
         let (part, held, limit) = (self.part, (self.held)(&reader.state()), self.octets_max());
         if self.is_to_warn(held, limit) {
             tracing::warn!(
-                "the {part} table takes {held} octets of memory; at {limit} nothing new will enter \
+                "the {part} table uses {held} bytes of memory; at {limit} new entries will be rejected \
                  (limits.{part}_octets_max)"
             );
         }

@@ -131,7 +131,7 @@ impl Server {
             let octets = remote.write(&context, KEYRING_OPERATION, &request).await?;
             let responses = decode::<KeyringReply<'_>>(&octets)?.responses;
             let lan = responses.into_iter().find(|response| !response.wan);
-            answer.take(lan.ok_or(MethodError::invalid("its server has asked no pool"))?);
+            answer.take(lan.ok_or(MethodError::invalid("its server queried no pool"))?);
             Ok(())
         };
         if let Err(error) = asked.await {

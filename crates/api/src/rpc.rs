@@ -59,7 +59,7 @@ impl Methods {
         if has_crossed && self.api.is_foreign(&context) {
             let own = self.api.datacenter();
             return Err(Fault::Answer(format!(
-                "{UNREACHED}the server at its address is of {own}"
+                "{UNREACHED}the server at that address belongs to {own}"
             )));
         }
         Ok(context)

@@ -82,11 +82,13 @@ impl Server {
     /// Returns this server's single instance of `T`, creating it on first use. Method groups use it
     /// for unreplicated state, such as writes waiting for a batch.
     pub(super) fn unreplicated<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        let mut all = self.unreplicated.lock().expect("no holder panics");
+        let mut all = self.unreplicated.lock().expect("the lock is not poisoned");
         let value = all
             .entry(TypeId::of::<T>())
             .or_insert_with(|| Arc::<T>::default());
-        Arc::clone(value).downcast().expect("its type is its key")
+        Arc::clone(value)
+            .downcast()
+            .expect("values are keyed by their type")
     }
 
     /// Returns the WAN pool, if this server is in one.

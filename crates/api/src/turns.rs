@@ -20,7 +20,7 @@ pub const ROW_OCTETS: usize = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TurnError {
     /// Too many other large responses are being encoded.
-    #[error("too many large answers are waiting, try again")]
+    #[error("too many large responses are waiting, try again")]
     Busy,
     /// The agent is stopping.
     #[error("agent is stopping")]

@@ -27,7 +27,9 @@ pub struct Question {
 
 /// The string is not a valid question. Nothing was sent.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("{0:?} is no question, expected a name and a type as in \"web.service.consul SRV\"")]
+#[error(
+    "{0:?} is not a valid question, expected a name and a type as in \"web.service.consul SRV\""
+)]
 pub struct QuestionError(String);
 
 impl FromStr for Question {
@@ -77,13 +79,13 @@ pub enum AskError {
     #[error("cannot encode the question: {0}")]
     Encode(#[source] hickory_proto::ProtoError),
     /// The connection could not be opened, or broke.
-    #[error("cannot ask {0}: {1}")]
+    #[error("cannot query {0}: {1}")]
     Connection(SocketAddr, #[source] std::io::Error),
     /// The query timed out.
     #[error("no answer from {0} within {1:?}")]
     Timeout(SocketAddr, Duration),
     /// The response is not a valid DNS message.
-    #[error("cannot read the answer of {0}: {1}")]
+    #[error("cannot decode the answer from {0}: {1}")]
     Decode(SocketAddr, String),
 }
 

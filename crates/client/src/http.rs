@@ -71,7 +71,7 @@ pub enum RequestError {
         text: String,
     },
     /// The response is not the expected JSON.
-    #[error("{0}: cannot read the answer: {1}")]
+    #[error("{0}: cannot decode the response: {1}")]
     Json(Call, #[source] serde_json::Error),
 }
 

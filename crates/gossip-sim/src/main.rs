@@ -51,27 +51,27 @@ fn loss(count: usize, time: Duration) -> Result<(), String> {
     println!(
         "{count} members, 20 % loss, up to 100 ms each way; for each of ten runs of {time:?}:"
     );
-    for (title, witnesses) in [("gossip alone", false), ("with doubts", true)] {
+    for (title, witnesses) in [("gossip alone", false), ("with fast probing", true)] {
         let run = |seed| scenarios::lossy(seed, count, time, witnesses);
         let mut pools: Vec<_> = (0..10).map(run).collect();
         let each = |figure: fn(&Network) -> usize| pools.iter().map(figure).collect::<Vec<_>>();
         println!("{title}");
         println!(
-            "  members that the leader took for dead {:?}",
+            "  members that the leader declared dead {:?}",
             each(|it| it.false_deaths_at_leader)
         );
         println!(
-            "  members that anybody took for dead {:?}",
+            "  members that any node declared dead {:?}",
             each(|it| it.last_declared_dead.len())
         );
         println!(
-            "  doubts {:?}",
+            "  unreachable marks {:?}",
             each(|it| it.doubts.open.len() + it.doubts.ended.len())
         );
         println!("  packets in the first run {}", pools[0].traffic.packets);
         if witnesses {
             let times: Result<Vec<_>, _> = pools.iter_mut().map(scenarios::wrong_doubts).collect();
-            show_times("doubted on purpose: back after", times?.concat());
+            show_times("wrongly marked unreachable: cleared after", times?.concat());
         }
     }
     Ok(())
@@ -82,7 +82,7 @@ fn large(count: usize) -> Result<(), String> {
     let (start, minutes) = (clock::monotonic(), 2);
     let attrition = scenarios::attrition(3, count, minutes)?;
     println!(
-        "{count} members, 1 % vanish in each of {minutes} minutes: no survivor dead or doubted"
+        "{count} members, 1 % vanish in each of {minutes} minutes: no survivor dead or marked unreachable"
     );
     show(
         count,
@@ -90,7 +90,7 @@ fn large(count: usize) -> Result<(), String> {
         attrition.traffic,
         start.elapsed(),
     );
-    show_times("doubted after", attrition.doubted_after);
+    show_times("marked unreachable after", attrition.doubted_after);
     show_times("dead to all after", attrition.known_after);
     Ok(())
 }
@@ -213,7 +213,7 @@ fn cost(count: usize) -> Result<(), String> {
 
 /// Prints a pool's cost per member and second.
 fn show(count: usize, time: Duration, traffic: Traffic, elapsed: Duration) {
-    #[expect(clippy::cast_precision_loss, reason = "figures for people")]
+    #[expect(clippy::cast_precision_loss, reason = "only for display")]
     let each = |total: u64| total as f64 / count as f64 / time.as_secs_f64();
     let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
     println!(

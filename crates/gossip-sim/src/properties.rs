@@ -47,9 +47,9 @@ pub(crate) type Property = (&'static str, fn(u64) -> Result<Run, String>);
 
 /// All properties.
 pub(crate) const ALL: [Property; 3] = [
-    ("all who live see each other alive after faults", recovery),
+    ("live members converge after faults", recovery),
     ("a dead member is detected by all in time", detection),
-    ("a third dying takes no survivor along", survival),
+    ("survivors outlive the failure of a third", survival),
 ];
 
 /// Builds a converged pool of `count` members.
@@ -140,7 +140,7 @@ fn detection(seed: u64) -> Result<Run, String> {
     network.kill(victim);
     let took = network.run_until(bound, STEP, Network::knows_the_dead)?;
     if network.false_deaths != 0 {
-        return Err("somebody who lives was taken for dead".to_owned());
+        return Err("a live member was declared dead".to_owned());
     }
     Ok(Run::new(&network, took, bound))
 }

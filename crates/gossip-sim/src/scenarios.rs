@@ -35,7 +35,10 @@ pub(crate) fn wrong_doubts(network: &mut Network) -> Result<Vec<Duration>, Strin
         network.take_verdict(Verdict { node, reachable });
         network.run_for(SECOND * 2);
         if !network.doubts.open.is_empty() {
-            return Err(format!("still doubted: {:?}", network.doubts.open));
+            return Err(format!(
+                "still marked unreachable: {:?}",
+                network.doubts.open
+            ));
         }
     }
     Ok(std::mem::take(&mut network.doubts.ended))

@@ -55,7 +55,7 @@ pub enum LocateError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PayloadError {
     /// The payload is empty or has an unsupported version.
-    #[error("payload has another version than {VERSION}")]
+    #[error("payload version is not {VERSION}")]
     Version,
     /// The payload is truncated or malformed.
     #[error(transparent)]

@@ -222,10 +222,10 @@ pub enum LoadError {
     #[error("the keyring file is longer than {FILE_OCTETS_MAX} octets")]
     Long,
     /// The file is not a JSON array of strings.
-    #[error("the keyring file is no JSON array of keys in base64")]
+    #[error("the keyring file is not a JSON array of base64 keys")]
     Json(#[source] serde_json::Error),
     /// An entry is not a valid key.
-    #[error("key {number} of the keyring file is no key")]
+    #[error("key {number} of the keyring file is invalid")]
     Key {
         /// The entry's position, starting at 1.
         number: usize,

@@ -16,11 +16,14 @@ const NO_PEERING: &str = "herald has no cluster peering";
 const ABSENT: [(&str, &str); 22] = [
     ("/v1/acl", NO_ACL),
     ("/v1/agent/token", NO_ACL),
-    ("/v1/snapshot", "herald does not hand out snapshots yet"),
+    (
+        "/v1/snapshot",
+        "herald cannot save or restore snapshots yet",
+    ),
     ("/v1/operator/autopilot", "herald has no autopilot yet"),
     (
         "/v1/operator/raft/transfer-leader",
-        "herald does not hand over the lead on request yet",
+        "herald does not support leadership transfer on request yet",
     ),
     ("/v1/operator/usage", "herald does not count usage yet"),
     (
@@ -63,7 +66,7 @@ pub(crate) async fn answer(uri: Uri) -> ApiError {
         None if uri.path().starts_with("/v1/") => {
             ApiError::not_found("unknown path: this is not a recognized HTTP API endpoint")
         }
-        None => ApiError::not_found("unknown path: those of the HTTP API start with /v1/"),
+        None => ApiError::not_found("unknown path: HTTP API paths start with /v1/"),
     }
 }
 

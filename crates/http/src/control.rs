@@ -109,7 +109,7 @@ pub trait Control: Send + Sync + 'static {
 
     /// Removes a server from the cluster. Only the leader can do this.
     fn remove_server(&self, _id: NodeId) -> RemovalFuture {
-        let reason = "this agent is no server of a cluster".to_owned();
+        let reason = "this agent is not a server".to_owned();
         Box::pin(std::future::ready(Err(RemoveError { reason })))
     }
 }

@@ -38,7 +38,7 @@ impl<T: Serialize> IntoResponse for Json<T> {
 
 impl From<serde_json::Error> for ApiError {
     fn from(error: serde_json::Error) -> Self {
-        Self::internal(format!("answer cannot be written: {error}"))
+        Self::internal(format!("cannot encode response: {error}"))
     }
 }
 

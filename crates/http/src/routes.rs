@@ -137,7 +137,7 @@ impl Routes {
         allow: &'static str,
     ) -> Self {
         let absent = absent::reason(path);
-        debug_assert!(absent.is_none(), "{path} is on the list of what is absent");
+        debug_assert!(absent.is_none(), "{path} is listed as unsupported");
         let methods = methods
             .options(async move || [(ALLOW, allow)])
             .fallback(async move |method: Method| method_not_allowed(&method, allow));
@@ -249,7 +249,7 @@ async fn reshape(response: Response, pretty: bool, zip: bool) -> Response {
         return Response::from_parts(parts, body);
     }
     let Ok(collected) = body.collect().await else {
-        return ApiError::internal("answer broke off").into_response();
+        return ApiError::internal("response body ended early").into_response();
     };
     let octets = collected.to_bytes();
     let work = move || {

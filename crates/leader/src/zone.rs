@@ -126,7 +126,7 @@ impl<M: Members> Publisher<M> {
             .reader
             .peek(|state| Some(state.zone.version()?.serial))?;
         tracing::info!(
-            "the zone {} begins anew with serial {published}",
+            "the zone {} is republished with serial {published}",
             config.domain
         );
         heard
@@ -147,7 +147,7 @@ impl<M: Members> Publisher<M> {
             *misses = serial.map_or(misses.saturating_add(1), |_| 0);
             if *misses == MISSES_TOLERATED + 1 {
                 tracing::warn!(
-                    "the secondary {address} tells no serial of {} over TCP: it may not follow after a restore",
+                    "the secondary {address} reports no serial for {} over TCP: it may not follow after a restore",
                     config.domain
                 );
             }

@@ -23,13 +23,13 @@ pub enum KeepError {
         reason: String,
     },
     /// Too many changes are queued for the disk.
-    #[error("{limit} changes wait for the disk, which is the limit")]
+    #[error("too many changes are waiting for the disk (limit: {limit}); retry later")]
     Busy {
         /// The limit.
         limit: usize,
     },
     /// The changes queued for the disk use too much memory.
-    #[error("changes of {max_bytes} bytes wait for the disk, which is the limit")]
+    #[error("too much data is waiting for the disk (limit: {max_bytes} bytes); retry later")]
     Backlog {
         /// The limit.
         max_bytes: usize,

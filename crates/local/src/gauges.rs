@@ -14,7 +14,7 @@ figures! {
         checks: Gauge = "local_checks", "Checks registered at this agent";
         by_status: Gauge[status] = "local_checks_by_status",
             "Checks registered at this agent, by status";
-        pending: Gauge = "local_sync_pending", "Entries that the catalog has yet to be told";
+        pending: Gauge = "local_sync_pending", "Entries waiting to be synced to the catalog";
     }
 }
 

@@ -196,7 +196,7 @@ impl Keeper {
         };
         let kept = kept.map_err(|reason| {
             self.counts.failures.inc();
-            tracing::error!("registrations are refused: {reason}");
+            tracing::error!("rejecting registrations, cannot write the journal: {reason}");
             KeepError::Disk { reason }
         });
         for change in changes {
@@ -241,10 +241,10 @@ impl Keeper {
         if let Err(reason) = written {
             self.counts.failures.inc();
             if !self.failing {
-                tracing::error!("what checks say is not kept, will retry: {reason}");
+                tracing::error!("cannot persist check states, will retry: {reason}");
             }
         } else if self.failing {
-            tracing::info!("what checks say is kept again");
+            tracing::info!("check states are persisted again");
         }
         self.failing = failed;
         failed

@@ -77,7 +77,7 @@ const REPORT_WAIT: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A duration or number that must be positive is zero.
-    #[error("{what} is zero, it must be more")]
+    #[error("{what} must be greater than zero")]
     Zero {
         /// The setting.
         what: &'static str,

@@ -55,7 +55,7 @@ impl AliasProbe {
     async fn look_there(&self, node: &str, service: &str) -> Result<AliasTarget, String> {
         let unknown = |what: String| Ok(AliasTarget::Unknown(what));
         let Ok(name) = node.parse::<NodeName>() else {
-            return unknown(format!("{node:?} is no name of a node"));
+            return unknown(format!("{node:?} is not a valid node name"));
         };
         let context = RequestContext {
             consistency: Consistency::Stale,

@@ -32,7 +32,7 @@ figures! {
         runs: Counter[kind, result] = "check_runs", "Runs of checks by type and result";
         // From 1 ms to 16 s.
         lateness: Histogram = "check_lateness_seconds",
-            "Time between the instant at which a run was due and its start",
+            "Delay between the scheduled and the actual start of a check run",
             Histogram::new(exponential_buckets(0.001, 2.0, 15));
     }
 }

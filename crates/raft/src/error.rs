@@ -20,10 +20,10 @@ pub enum StartError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// This server is not the leader.
-    #[error("this server does not lead")]
+    #[error("this server is not the leader")]
     NotLeading,
     /// Another change is in progress.
-    #[error("another change of the servers is under way")]
+    #[error("another membership change is in progress")]
     UnderWay,
     /// The change failed for another reason.
     #[error("{0}")]

@@ -201,12 +201,12 @@ pub async fn alone_at(
     let config = Config::in_memory(NodeId::random(), "alone", address);
     let servers = BTreeMap::from([(config.id, config.peer.clone())]);
     let storage = Storage::open(config, tasks).await;
-    let storage = storage.expect("a log in memory opens");
+    let storage = storage.expect("an in-memory log always opens");
     let raft = start(storage, writer, Arc::new(()), metrics, tasks).await;
-    let raft = raft.expect("the system has threads");
+    let raft = raft.expect("threads can be spawned");
     raft.bootstrap(servers)
         .await
-        .expect("nobody is there before");
+        .expect("a new log can be bootstrapped");
     raft
 }
 

@@ -151,7 +151,7 @@ impl StoppedServer {
             }
         }
         let text = format!(
-            "{ASIDE_MAX} old logs lie beside {}",
+            "{ASIDE_MAX} old logs already exist next to {}",
             self.directory.display()
         );
         Err(io::Error::other(text).into())

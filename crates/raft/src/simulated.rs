@@ -296,10 +296,10 @@ impl Asks for Connection {
     }
 
     async fn is_in_cluster(&self, _: SocketAddr) -> io::Result<bool> {
-        Err(io::Error::other("there are no addresses here"))
+        Err(io::Error::other("the simulated network has no addresses"))
     }
 
     async fn identify(&self, _: ServerId, _: SocketAddr) -> io::Result<Identity> {
-        Err(io::Error::other("there are no addresses here"))
+        Err(io::Error::other("the simulated network has no addresses"))
     }
 }

@@ -62,7 +62,7 @@ impl Server {
             Err(refusal) => Err(refusal),
         };
         if let Err(refusal) = served {
-            tracing::debug!("closed a connection of {peer}: {refusal:?}");
+            tracing::debug!("closed connection from {peer}: {refusal:?}");
             self.counts.refused.with([refusal.into()]).inc();
         }
     }
@@ -131,7 +131,7 @@ impl Server {
                     (&*self.calls.service, self.source(peer, verified).requests);
                 let served = snapshot::serve(connection, service, budget, self.handshake_timeout);
                 if let Err(error) = served.await {
-                    tracing::debug!("the snapshot connection of {peer} failed: {error}");
+                    tracing::debug!("snapshot connection from {peer} failed: {error}");
                 }
             }
             octet::RAFT => {
@@ -161,7 +161,7 @@ impl Server {
         let places = self.streams.of(peer.ip());
         let accept = |stream| self.serve_stream(stream, &source, &places);
         let end = yamux::serve(connection, self.mux.clone(), accept).await;
-        tracing::debug!("the session of {peer} ended: {end}");
+        tracing::debug!("session with {peer} ended: {end}");
         self.counts.muxes.with([end.into()]).inc();
     }
 

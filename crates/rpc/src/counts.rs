@@ -41,17 +41,17 @@ figures! {
         pub(super) calls: Counter = "rpc_calls", "Calls answered";
         pub(super) failures: Counter = "rpc_calls_failed", "Calls answered with an error";
         pub(super) abandoned: Counter = "rpc_calls_abandoned",
-            "Calls whose caller went away before the answer";
+            "Calls whose caller disconnected before the response";
         pub(super) streams_overflowed: Counter = "rpc_streams_overflowed",
-            "Streams reset because too many octets of their session were unread";
+            "Streams reset because their session had too many unread bytes";
         pub(super) answers_refused: Counter = "rpc_answers_refused",
-            "Answers replaced by an error because too many were leaving";
+            "Responses replaced by an error because too many were waiting to be sent";
         pub(super) accept_failures: Counter = "rpc_accept_failures",
-            "Times that the system gave no connection";
+            "Failed attempts to accept a connection";
         pub(super) accepted: Counter[kind] = "rpc_connections_accepted",
-            "Connections by what their first octet asked for";
+            "Accepted connections, by protocol";
         pub(super) refused: Counter[reason] = "rpc_connections_refused",
-            "Connections closed unserved, by reason";
+            "Rejected connections, by reason";
         pub(super) muxes: Counter[reason] = "rpc_sessions_ended", "Sessions that ended, by reason";
     }
 }

@@ -87,10 +87,10 @@ pub(super) enum StreamEnd {
     #[error(transparent)]
     Frame(#[from] FrameError),
     /// Reading a request or writing a response timed out.
-    #[error("too slow")]
+    #[error("timed out")]
     Slow(#[from] tokio::time::error::Elapsed),
     /// The call was invalid. The peer was notified.
-    #[error("no such call")]
+    #[error("invalid call")]
     Call,
 }
 
@@ -109,7 +109,7 @@ impl Calls {
         let goodbye = incoming.stream().shutdown();
         drop(tokio::time::timeout(ANSWER_TIMEOUT, goodbye).await);
         if let Err(error) = ended {
-            tracing::debug!("calls of {} end: {error}", source.peer);
+            tracing::debug!("stopped serving calls from {}: {error}", source.peer);
             if carrier == Carrier::Connection {
                 linger(incoming.stream()).await;
             }

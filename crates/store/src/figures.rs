@@ -6,7 +6,7 @@ use herald_types::Status;
 use crate::{Reader, query};
 
 /// Registers gauges for the sizes of the tables.
-#[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
+#[expect(clippy::cast_precision_loss, reason = "metric values are approximate")]
 pub fn show(reader: &Reader, metrics: &Metrics) {
     let show = |name, help, read: fn(&Reader) -> f64| {
         let reader = reader.clone();
@@ -14,7 +14,7 @@ pub fn show(reader: &Reader, metrics: &Metrics) {
     };
     let help = "Nodes in the catalog";
     show("catalog_nodes", help, |it| it.catalog().node_count() as f64);
-    let help = "Nodes whose agents the servers cannot reach, though nobody has declared them dead";
+    let help = "Nodes whose agents the servers cannot reach but that are not yet declared dead";
     show("catalog_nodes_doubted", help, |it| {
         it.catalog().doubted_count() as f64
     });
@@ -32,9 +32,9 @@ pub fn show(reader: &Reader, metrics: &Metrics) {
         [Status::Passing, Status::Warning, Status::Critical]
             .map(|status| (status.as_str(), state.check_count(status) as f64))
     });
-    let help = "Memory that the catalog takes, in octets, as each server estimates it alike";
+    let help = "Estimated memory of the catalog in bytes, the same on every server";
     show("catalog_octets", help, |it| it.catalog().octets() as f64);
-    let help = "Position in the log up to which the catalog is published";
+    let help = "Last log index published in the catalog";
     show("catalog_index", help, |it| it.applied().0 as f64);
     show("kv_entries", "Keys", |it| {
         it.state().keys.entries.count() as f64
@@ -45,21 +45,21 @@ pub fn show(reader: &Reader, metrics: &Metrics) {
     show("kv_lock_delays", help, |it| {
         it.state().keys.delays.count() as f64
     });
-    let help = "Memory that keys and values take, in octets, as each server estimates it alike";
+    let help = "Estimated memory of keys and values in bytes, the same on every server";
     show("kv_octets", help, |it| it.state().keys.octets() as f64);
     show("sessions", "Sessions", |it| {
         it.state().sessions.count() as f64
     });
-    let help = "Memory that sessions take, in octets, as each server estimates it alike";
+    let help = "Estimated memory of sessions in bytes, the same on every server";
     show("session_octets", help, |it| {
         it.state().sessions.octets() as f64
     });
-    show("history_entries", "Changes that the history holds", |it| {
+    show("history_entries", "Entries in the history", |it| {
         it.state().history.count() as f64
     });
     show("prepared_queries", "Prepared queries", |it| {
         it.state().queries.count() as f64
     });
-    let help = "Prepared queries beyond which new ones are refused";
+    let help = "Maximum number of prepared queries";
     show("prepared_queries_max", help, |_| query::COUNT_MAX as f64);
 }

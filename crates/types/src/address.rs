@@ -29,7 +29,7 @@ pub enum Address {
 
 /// The string is neither an IP address nor a host name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no IP address or host name: {problem}")]
+#[error("{text:?} is not an IP address or host name: {problem}")]
 pub struct AddressError {
     /// The rejected input.
     pub text: String,
@@ -63,13 +63,13 @@ fn complaint(host: &str) -> Option<String> {
     let problem = if bare.contains("://") {
         "it is a URL, only its host belongs here"
     } else if bare.contains("${") || bare.contains("{{") {
-        "it is a placeholder that nothing has filled in"
+        "it is an unexpanded placeholder"
     } else if bare.starts_with('[') && bare.ends_with(']') {
         "an IPv6 address has no brackets here"
     } else if has_port && (bare.starts_with('[') || bare.matches(':').count() == 1) {
-        "the port belongs in a field of its own"
+        "the port belongs in a separate field"
     } else if bare.contains(':') && bare.contains('%') {
-        "a zone means something on its own machine only"
+        "a zone ID is only meaningful on the local machine"
     } else if let Some(character) = bare.chars().find(|character| !allowed(*character)) {
         return Some(format!("it has the character {character:?}"));
     } else if bare.len() > HOST_OCTETS_MAX {
@@ -81,7 +81,7 @@ fn complaint(host: &str) -> Option<String> {
         .split('.')
         .any(|label| !(1..=LABEL_OCTETS_MAX).contains(&label.len()))
     {
-        "between its dots there must be 1 to 63 octets"
+        "each label must have 1 to 63 bytes"
     } else if bare.contains('.') && bare.split('.').all(number) {
         "an IPv4 address has four numbers of 0 to 255"
     } else {
@@ -191,9 +191,9 @@ mod tests {
             ("a b", "the character ' '"),
             ("10.0.0.1/24", "the character '/'"),
             ("10.0.0.256", "four numbers"),
-            ("a..b", "between its dots"),
-            (".", "between its dots"),
-            (&"a".repeat(64), "between its dots"),
+            ("a..b", "each label"),
+            (".", "each label"),
+            (&"a".repeat(64), "each label"),
             (&["a"; 128].join("."), "255 octets"),
         ] {
             let error = text.parse::<Address>().unwrap_err().to_string();

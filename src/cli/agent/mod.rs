@@ -127,7 +127,7 @@ fn interface_settings(variable: impl Fn(&str) -> Option<String>) -> Result<Vec<S
         // The name is interpolated into a template, so restrict its characters.
         let part = |letter: char| letter.is_ascii_alphanumeric() || "_-.:@".contains(letter);
         if !interface.chars().all(part) {
-            anyhow::bail!("{name} is {interface:?}, which is no name of an interface");
+            anyhow::bail!("{name} is {interface:?}, which is not a valid interface name");
         }
         let pattern = interface.replace('.', "[.]");
         let template = format!(

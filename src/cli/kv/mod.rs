@@ -14,7 +14,7 @@ pub(super) const COMMANDS: [Command; 5] = commands! {
     "delete" => delete::run(delete::Options): "Deletes a key, or all keys with a prefix",
     "export" => transfer::export(transfer::ExportOptions): "Prints keys as JSON",
     "get" => get::run(get::Options): "Shows a key, or all keys with a prefix",
-    "import" => transfer::import(transfer::ImportOptions): "Writes the keys of an export",
+    "import" => transfer::import(transfer::ImportOptions): "Imports keys from an export",
     "put" => put::run(put::Options): "Writes a key",
 };
 

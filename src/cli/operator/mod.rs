@@ -15,22 +15,22 @@ use super::table::{row, table};
 use super::{Command, Definition, Exit, block_on, commands, dispatch_below, flags, print};
 
 pub(super) const COMMANDS: [Command; 1] = commands! {
-    "raft" => raft[RAFT]: "Shows, removes and recovers the servers of the cluster",
+    "raft" => raft[RAFT]: "Lists, removes and recovers Raft peers",
 };
 
 const RAFT: [Command; 3] = commands! {
     "list-peers" => list_peers(ListOptions): "Lists the servers",
-    "remove-peer" => remove_peer(RemoveOptions): "Removes a server that does not come back",
-    "recover" => recover::run(recover::Options): "Makes a cluster go on that has lost its majority",
+    "remove-peer" => remove_peer(RemoveOptions): "Removes a permanently failed server",
+    "recover" => recover::run(recover::Options): "Recovers a cluster that has lost its quorum",
 };
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let about = "What only operators need.";
+    let about = "Cluster administration tools.";
     dispatch_below("operator", about, &COMMANDS, arguments)
 }
 
 fn raft(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Shows, removes and recovers the servers of the cluster.";
+    let about = "Lists, removes and recovers Raft peers.";
     dispatch_below("operator raft", about, &RAFT, arguments)
 }
 

@@ -31,7 +31,7 @@ pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
     let data_dir = options.data_dir.context("recover needs -data-dir")?;
     if options.keep.len() > 1 {
         return Err(anyhow!(
-            "-keep takes one server: the others enter as new and get everything from it"
+            "-keep takes one server: the others join as new servers and replicate everything from it"
         )
         .into());
     }

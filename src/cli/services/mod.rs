@@ -19,12 +19,12 @@ use crate::config::{self, ServiceFile};
 
 pub(super) const COMMANDS: [Command; 3] = commands! {
     "deregister" => deregister(DeregisterOptions): "Removes services from an agent",
-    "drain" => drain::run(drain::Options): "Takes an instance out of the answers before it stops",
+    "drain" => drain::run(drain::Options): "Removes an instance from lookups before it stops",
     "register" => register(RegisterOptions): "Adds services to an agent",
 };
 
 pub(super) fn run(arguments: &[String]) -> Result<(), Exit> {
-    let about = "Registers, drains and deregisters services at an agent.";
+    let about = "Registers, drains and deregisters services with an agent.";
     dispatch_below("services", about, &COMMANDS, arguments)
 }
 

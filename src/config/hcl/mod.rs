@@ -170,7 +170,7 @@ impl Parser<'_> {
             Token::Word(word) => {
                 // A long word may be a secret.
                 let word = if word.len() < 16 { &word } else { "the value" };
-                let message = format!("{word} stands without quotes");
+                let message = format!("{word} must be quoted");
                 return Err(self.problem(line, message));
             }
             Token::Open => Value::Object(self.items(&Token::Close, depth)?),

@@ -223,7 +223,10 @@ impl<'a> Scanner<'a> {
         };
         let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
         if mark.is_empty() || !mark.chars().all(is_word) {
-            return Err((line, format!("{begin:?} begins no heredoc: write <<EOF")));
+            return Err((
+                line,
+                format!("{begin:?} does not start a heredoc: write <<EOF"),
+            ));
         }
         let mut lines = Vec::new();
         while !self.rest.is_empty() {
@@ -270,7 +273,10 @@ fn joined(lines: &[&str], margin: Option<&str>) -> String {
 }
 
 fn bad_escape(line: usize, text: &str) -> Mistake {
-    (line, format!("\\{} is no escape", text.escape_debug()))
+    (
+        line,
+        format!("\\{} is not a valid escape", text.escape_debug()),
+    )
 }
 
 /// Converts an escape's digits to a character, if all `count` digits are present.

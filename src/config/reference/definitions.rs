@@ -12,89 +12,89 @@ use super::{flatten, values};
 
 /// The fields of a service, one per line.
 pub(super) const SERVICE: &str = "\
-name: Name under which clients look the service up. Required.
-id: Id of this instance on its node. Default: the name.
-tags: Tags by which DNS and HTTP select instances.
-address: Address of the instance. Default: that of the node.
+name: Name by which clients look up the service. Required.
+id: ID of this instance on its node. Default: the name.
+tags: Tags, by which DNS and HTTP queries can select instances.
+address: Address of the instance. Default: the node's address.
 port: Port of the instance.
-ports: Named ports, each with `name`, `port` and `default`. Without `port`, the default one or else the first becomes the port.
-tagged_addresses: Further addresses by name, each with `address` and `port`.
+ports: Named ports, each with `name`, `port` and `default`. Without `port`, the instance's port is the default one, or else the first.
+tagged_addresses: Additional addresses by name, each with `address` and `port`.
 meta: Metadata of the instance.
 weights.passing: Weight in SRV records while all checks pass. Default: 1.
-weights.warning: Weight in SRV records while a check warns. Default: 1.
-enable_tag_override: Lets writes to the catalog change the tags; the agent does not put its own back.
+weights.warning: Weight in SRV records while a check is in the warning state. Default: 1.
+enable_tag_override: Lets catalog writes change the tags without the agent restoring its own.
 check: Checks of the instance: one definition or a list.
-checks: Further checks: one definition or a list.
+checks: Additional checks: one definition or a list.
 locality: Has no effect in a file.
 socket_path: Has no effect in a file.
 token: Has no effect.";
 
 /// The fields of a check, one per line.
 pub(super) const CHECK: &str = "\
-name: Name of the check. A check outside a service needs a name or an id.
-id: Id of the check on its node. Default: the name; within a service `service:<id>`, numbered if there are several.
-check_id: Another spelling of `id`.
-service_id: Instance that the check belongs to. Without it, a check outside a service counts for the whole node.
-notes: Free text for people.
+name: Name of the check. A check outside a service needs a name or an ID.
+id: ID of the check on its node. Default: the name; within a service `service:<id>`, numbered if there are several.
+check_id: Alias of `id`.
+service_id: Instance that the check belongs to. Without it, a check outside a service applies to the whole node.
+notes: Free-form, human-readable notes.
 status: Status until the first result: `passing`, `warning` or `critical`. Default: `critical`.
-interval: Time between two runs; less than a second counts as a second.
-timeout: Longest time for one run. Default: 10 s, and 30 s for a program.
-success_before_passing: Good results in a row before the check passes. Default: the first one.
-failures_before_warning: Bad results in a row before the check warns. Default: as many as for critical.
-failures_before_critical: Bad results in a row before the check is critical. Default: the first one.
-deregister_critical_service_after: Removes the instance once the check has been critical for this long. Default: never.
-output_max_size: Most octets of output that are kept, if fewer than `check_output_max_size`.
-ttl: Makes a TTL check, which turns critical unless it gets a report within this time.
-http: Makes an HTTP check of this URL.
+interval: Time between runs; values below one second are raised to one second.
+timeout: Timeout for one run. Default: 10 s, and 30 s for a script check.
+success_before_passing: Consecutive successes before the check becomes passing. Default: the first success.
+failures_before_warning: Consecutive failures before the check becomes warning. Default: the same as `failures_before_critical`.
+failures_before_critical: Consecutive failures before the check becomes critical. Default: the first failure.
+deregister_critical_service_after: Deregisters the instance once the check has been critical for this long. Default: never.
+output_max_size: Maximum bytes of output to store, if lower than `check_output_max_size`.
+ttl: Defines a TTL check, which becomes critical unless it is updated within this time.
+http: Defines an HTTP check of this URL.
 method: Method of an HTTP check. Default: `GET`.
 header: Headers of an HTTP check.
 body: Body of an HTTP check.
-disable_redirects: Keeps an HTTP check from following redirects.
-tcp: Makes a TCP check of `host:port`.
+disable_redirects: Prevents an HTTP check from following redirects.
+tcp: Defines a TCP check of `host:port`.
 tcp_use_tls: Adds a TLS handshake to a TCP check.
-udp: Makes a UDP check of `host:port`.
-grpc: Makes a gRPC health check of `host:port` or `host:port/service`.
+udp: Defines a UDP check of `host:port`.
+grpc: Defines a gRPC health check of `host:port` or `host:port/service`.
 grpc_use_tls: Makes a gRPC check use TLS.
-h2ping: Makes a check that sends an HTTP/2 ping to `host:port`.
+h2ping: Defines a check that sends an HTTP/2 ping to `host:port`.
 h2ping_use_tls: Makes an HTTP/2 ping use TLS. Default: `true`.
-tls_server_name: Name that the certificate must have. Default: the host of the target.
+tls_server_name: Server name to verify the certificate against. Default: the target's host.
 tls_skip_verify: Accepts any certificate.
-args: Makes a script check of this program and its arguments. It needs `enable_local_script_checks` or `enable_script_checks`.
-script_args: Another spelling of `args`.
+args: Defines a script check that runs this program and its arguments. Requires `enable_local_script_checks` or `enable_script_checks`.
+script_args: Alias of `args`.
 docker_container_id: Runs `args` in this Docker container.
 shell: Shell inside the container.
-os_service: Makes a check of this service of the operating system.
-alias_service: Makes an alias check, which is as healthy as this instance.
-alias_node: Node of `alias_service`. Without that, the check is as healthy as this node.
+os_service: Defines a check of this operating system service.
+alias_service: Defines an alias check, which mirrors the health of this instance.
+alias_node: Node of `alias_service`. Without `alias_service`, the check mirrors the health of this node.
 token: Has no effect.";
 
 /// The fields of a watch, one per line.
 pub(super) const WATCH: &str = "\
 type: What to watch: `key`, `keyprefix`, `services`, `service`, `nodes`, `checks` or `event`. Required.
-key: Key to watch. The type `key` needs it.
-prefix: Start of the keys to watch, or `/` for all. The type `keyprefix` needs it.
-service: Service to watch. The type `service` needs it, and `checks` takes it.
-tag: Keeps only the instances with all these tags. One string may stand for the list.
-passingonly: Keeps only the instances whose checks all pass.
-state: Keeps only the checks in this state: `passing`, `warning`, `critical` or `any`.
-name: Keeps only the events of this name.
-datacenter: Datacenter to ask. Default: the agent's own.
-stale: Lets any server answer, not only the leader.
-handler_type: Kind of the handler: `script` or `http`. Default: `script`.
+key: Key to watch. Required for type `key`.
+prefix: Key prefix to watch, or `/` for all keys. Required for type `keyprefix`.
+service: Service to watch. Required for type `service`, and optional for `checks`.
+tag: Selects only instances with all these tags. A single string is also accepted.
+passingonly: Selects only instances whose checks are all passing.
+state: Selects only checks in this state: `passing`, `warning`, `critical` or `any`.
+name: Selects only events with this name.
+datacenter: Datacenter to query. Default: the agent's own.
+stale: Lets any server respond, not only the leader.
+handler_type: Handler type: `script` or `http`. Default: `script`.
 args: Program to run, with its arguments.
-handler: Command for a shell, in place of `args`.
-timeout: Longest time for one run of the program. Default: 10 min.
-http_handler_config.path: URL that gets the request.
+handler: Shell command to run, instead of `args`.
+timeout: Timeout for one run of the program. Default: 10 min.
+http_handler_config.path: URL to send the request to.
 http_handler_config.method: Method of the request. Default: `POST`.
-http_handler_config.header: Further headers of the request.
-http_handler_config.timeout: Longest time for the request. Default: 10 s.
+http_handler_config.header: Additional headers of the request.
+http_handler_config.timeout: Timeout for the request. Default: 10 s.
 http_handler_config.tls_skip_verify: Accepts any certificate.
 token: Has no effect.";
 
 /// Renders the field table for a list of definitions, in the order of `descriptions`.
 pub(super) fn fields(list: &Shape, meanings: &str) -> String {
     let Shape::List(definition) = list else {
-        panic!("{list:?} is no list of definitions");
+        panic!("{list:?} is not a list of definitions");
     };
     let mut fields = flatten("", definition);
     let rows = meanings.lines().map(|line| {
@@ -108,9 +108,11 @@ pub(super) fn fields(list: &Shape, meanings: &str) -> String {
         return table;
     }
     let refused = fields.iter().map(|(name, shape)| {
-        assert_eq!(*shape, Shape::Unsupported, "{name} has no meaning");
+        assert_eq!(*shape, Shape::Unsupported, "{name} has no description");
         format!("`{name}`")
     });
     let refused = refused.format(", ");
-    format!("{table}\nThese fields are refused unless they ask for nothing: {refused}.")
+    format!(
+        "{table}\nThese fields are rejected unless their value leaves the feature off: {refused}."
+    )
 }

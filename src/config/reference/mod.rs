@@ -45,7 +45,10 @@ pub(crate) fn assert_current(flags: &FlagNames) {
     ];
     let page = assert_parts("configuration.md", &parts);
     for key in keys.keys() {
-        assert!(page.contains(&format!("`{key}`")), "the page lacks {key}");
+        assert!(
+            page.contains(&format!("`{key}`")),
+            "the page is missing {key}"
+        );
     }
 }
 
@@ -101,8 +104,8 @@ fn key_tables(keys: &Shapes, flags: &FlagNames) -> String {
         }
     }
     let mut tables = sections.into_iter().map(|(section, rows)| {
-        let title = section.map_or("At the top".to_owned(), |name| format!("In `{name}`"));
-        let heads = ["key", "meaning", "value", "default", "change takes"];
+        let title = section.map_or("Top level".to_owned(), |name| format!("In `{name}`"));
+        let heads = ["key", "meaning", "value", "default", "change requires"];
         let rows = rows
             .into_iter()
             .sorted_by_key(|row| row[0].replace('`', " "));

@@ -53,7 +53,7 @@ fn evaluate(template: &str, interfaces: &[Interface]) -> Result<String, String> 
             return Err("a part between | is empty".to_owned());
         };
         let Word::Name(name) = name else {
-            return Err(format!("{name} stands where a function must"));
+            return Err(format!("{name} is not a function name"));
         };
         passed = Some(match passed {
             None => source(name, arguments, interfaces)?,
@@ -128,7 +128,12 @@ fn quoted(letters: &mut impl Iterator<Item = char>, quote: char) -> Result<Strin
             letter if letter == quote => return Ok(text),
             '\\' if quote == '"' => match letters.next() {
                 Some(escaped @ ('\\' | '"')) => text.push(escaped),
-                other => return Err(format!("\\{} is no escape", String::from_iter(other))),
+                other => {
+                    return Err(format!(
+                        "\\{} is not a valid escape",
+                        String::from_iter(other)
+                    ));
+                }
             },
             letter => text.push(letter),
         }
@@ -275,7 +280,7 @@ fn filter(by: &str, value: &str) -> Result<Filter, String> {
         }
         "size" => {
             let prefix = value.parse::<u8>();
-            let prefix = prefix.map_err(|_| format!("size {value:?} is no number of bits"))?;
+            let prefix = prefix.map_err(|_| format!("size {value:?} is not a prefix length"))?;
             Box::new(move |own| own.prefix == prefix)
         }
         "rfc" | "rfcs" => {

@@ -154,10 +154,7 @@ const REFUSED: &[(&str, &str)] = &[
         "attr takes interfaces, not a text",
     ),
     ("{{ with $x := 1 }}", "'$' is not supported"),
-    (
-        "{{ \"10.0.0.1\" }}",
-        "\"10.0.0.1\" stands where a function must",
-    ),
+    ("{{ \"10.0.0.1\" }}", "\"10.0.0.1\" is not a function name"),
     ("{{ GetAllInterfaces | }}", "a part between | is empty"),
     (
         "{{ GetAllInterfaces }}",

@@ -199,7 +199,7 @@ fn every_key_of_a_check_reaches_its_definition() {
             _ => None,
         })
         .collect();
-    assert_eq!(pings, [false, true], "TLS unless told otherwise");
+    assert_eq!(pings, [false, true], "TLS is on by default");
 }
 
 #[test]

@@ -185,8 +185,8 @@ fn the_last_of_repeated_values_counts_and_lists_add_up() {
     assert_eq!(
         warnings,
         [
-            "c.hcl:3: a: is given twice, first in line 1: the last one counts",
-            "c.hcl:6: c.d: is given twice, first in line 5: the last one counts",
+            "c.hcl:3: a: is given twice, first in line 1: the last value is used",
+            "c.hcl:6: c.d: is given twice, first in line 5: the last value is used",
         ]
     );
 }
@@ -219,10 +219,10 @@ fn mistakes_are_named_with_their_line() {
         ("a = 1\n= 2", "c.hcl:2: expected a key, found ="),
         ("a {\nb = 1\n", "c.hcl:3: a: expected a key, found the end"),
         ("a = 1\n}", "c.hcl:2: expected a key, found }"),
-        ("a {\n b = yes }", "c.hcl:2: a.b: yes stands without quotes"),
+        ("a {\n b = yes }", "c.hcl:2: a.b: yes must be quoted"),
         (
             "encrypt = pUqJrVyVRj5jsiYE",
-            "c.hcl:1: encrypt: the value stands without quotes",
+            "c.hcl:1: encrypt: the value must be quoted",
         ),
         ("a =\n\n}", "c.hcl:3: a: expected a value, found }"),
         (
@@ -238,13 +238,13 @@ fn mistakes_are_named_with_their_line() {
             "c.hcl:2: a: the string does not end in its line: write \\n or a heredoc",
         ),
         ("a = \"${x\"", "c.hcl:1: a: ${ has no closing }"),
-        ("a = \"\\q\"", "c.hcl:1: a: \\q is no escape"),
-        ("a = \"\\xff\"", "c.hcl:1: a: \\xff is no escape"),
+        ("a = \"\\q\"", "c.hcl:1: a: \\q is not a valid escape"),
+        ("a = \"\\xff\"", "c.hcl:1: a: \\xff is not a valid escape"),
         ("\n/* x", "c.hcl:2: the comment /* does not end"),
         ("a = <<EOF\nx", "c.hcl:1: a: the heredoc <<EOF does not end"),
         (
             "a = << EOF\nx\nEOF",
-            "c.hcl:1: a: \"<< EOF\" begins no heredoc: write <<EOF",
+            "c.hcl:1: a: \"<< EOF\" does not start a heredoc: write <<EOF",
         ),
         ("\n/*/", "c.hcl:2: the comment /* does not end"),
         ("a = ~", "c.hcl:1: a: '~' does not belong here"),

@@ -141,12 +141,12 @@ fn keys_and_targets_that_are_none_are_named_with_their_place() {
         ),
         (
             r#""retry_join": ["a b"]"#,
-            "retry_join.item 1: \"a b\" is nobody to join: expected a name or address, and perhaps \
+            "retry_join.item 1: \"a b\" is not a valid join address: expected a name or address, and perhaps \
              a port",
         ),
         (
             r#""start_join": ["a:70000"]"#,
-            "start_join.item 1: \"a:70000\" is nobody to join: its port is not a number from 1 to \
+            "start_join.item 1: \"a:70000\" is not a valid join address: its port is not a number from 1 to \
              65535",
         ),
         (
@@ -198,7 +198,7 @@ fn values_of_membership_that_are_out_of_range_are_named_with_their_place() {
     let nowhere = complaint(r#"{"advertise_addr_wan": "::"}"#);
     assert_eq!(
         nowhere,
-        "advertise_addr_wan :: reaches nothing: name one address"
+        "advertise_addr_wan :: is a wildcard address: specify a single address"
     );
 }
 
@@ -255,7 +255,7 @@ fn the_id_of_a_node_is_kept_for_the_next_start() {
     assert_eq!(read(&text).unwrap().identity.node_id, second.node_id);
     second.data_dir = Some(directory.write("c.json", ""));
     let error = second.keep_node_id().unwrap_err().to_string();
-    assert!(error.starts_with("cannot keep the node id in "), "{error}");
+    assert!(error.starts_with("cannot save the node id in "), "{error}");
     second.data_dir = None;
     second.keep_node_id().unwrap();
 }

@@ -206,7 +206,7 @@ fn domains_that_hide_reverse_names_or_each_other_are_refused() {
         format!("{key}: domain {domain:?} is arpa or below it, where reverse names are")
     };
     let same =
-        |domain: &str| format!("alt_domain: domain {domain:?} is what the key domain says already");
+        |domain: &str| format!("alt_domain: domain {domain:?} is the same as the domain setting");
     for (keys, expected) in [
         (r#"{"domain": "arpa"}"#, below("domain", "arpa")),
         (
@@ -377,9 +377,9 @@ fn of_a_key_that_is_given_twice_the_last_value_counts_with_a_warning() {
     assert_eq!(
         ends,
         [
-            "c.json:3: node_meta.a: is given twice, first in line 2: the last one counts",
-            "c.json:4: ui: is given twice, first in line 1: the last one counts",
-            "c.json:5: services.item 1.name: is given twice, first in line 5: the last one counts",
+            "c.json:3: node_meta.a: is given twice, first in line 2: the last value is used",
+            "c.json:4: ui: is given twice, first in line 1: the last value is used",
+            "c.json:5: services.item 1.name: is given twice, first in line 5: the last value is used",
         ]
     );
     // Consul also rejects two spellings of a key in the same object.
@@ -597,12 +597,12 @@ fn dangerous_set_ups_are_warned_of_and_ordinary_ones_are_not() {
         (
             r#"{"encrypt": "KEY"}"#.to_owned(),
             0o644,
-            "gossip.key holds the key of gossip, and every user",
+            "gossip.key holds the gossip key, and every user",
         ),
         (
             r#"{"encrypt": "cg8StVXbQJ0gPvMd9o7yrg=="}"#.to_owned(),
             0o600,
-            "c.json holds the key of gossip, and every user",
+            "c.json holds the gossip key, and every user",
         ),
     ] {
         let warnings = warnings(&text, mode);

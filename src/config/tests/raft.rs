@@ -57,11 +57,11 @@ fn what_does_not_go_together_is_refused() {
         ),
         (
             r#"{"bootstrap_expect": 3}"#,
-            "c.json:1: bootstrap_expect: only a server founds a cluster: it needs -server",
+            "c.json:1: bootstrap_expect: only a server can bootstrap a cluster: add -server",
         ),
         (
             r#"{"bootstrap": true}"#,
-            "c.json:1: bootstrap: only a server founds a cluster: it needs -server",
+            "c.json:1: bootstrap: only a server can bootstrap a cluster: add -server",
         ),
     ] {
         assert_eq!(server(text).unwrap_err(), expected);

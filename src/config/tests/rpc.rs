@@ -70,7 +70,7 @@ fn values_of_the_agent_rpc_that_make_no_sense_are_named_with_their_place() {
         ),
         (
             r#""ports": {"server": -1}"#,
-            "ports.server: agents find a server by this port, it cannot be off",
+            "ports.server: cannot be disabled on a server, because agents connect to it",
         ),
         (r#""cert_file": 1"#, "cert_file: expected a string, found 1"),
         (

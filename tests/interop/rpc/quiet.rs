@@ -65,7 +65,10 @@ async fn nothing_is_wrong_in_the_log_of_an_agent_after_a_plain_run() {
     )
     .await;
     let log = pair.agent.process.log();
-    assert!(log.contains("Synced service"), "this is the log");
+    assert!(
+        log.contains("Synced service"),
+        "the agent's log was captured"
+    );
     // The agent starts without a server, and logs sync failures until it finds one.
     let (_, log) = log.split_once("adding server").unwrap();
     assert_eq!(complaints(log), Vec::<&str>::new());

@@ -75,7 +75,7 @@ async fn a_connection_outlives_its_pings() {
         connection.send(request.as_bytes()).await;
         connection.reply_within(Duration::from_secs(60)).await
     };
-    let reply = asked.await.expect("an answer");
+    let reply = asked.await.expect("a response");
     assert_eq!((reply.status, reply.index()), (200, index));
     assert!(started.elapsed() >= Duration::from_secs(42));
     let log = pair.agent.process.log();

@@ -163,7 +163,7 @@ impl<'a> Lexer<'a> {
         }
         let digits = self.digits()?;
         if digits.len() > 1 && digits.starts_with('0') {
-            let text = "a number does not begin with 0; put other values in quotes";
+            let text = "a number cannot have a leading zero; put other values in quotes";
             return Err(SyntaxError::other(self.position, text));
         }
         number.push_str(&digits);
@@ -219,7 +219,7 @@ impl<'a> Lexer<'a> {
             Some('u') => 4,
             Some('U') => 8,
             _ => {
-                let text = "a backslash begins an escape here: double it, or use backticks";
+                let text = "unknown escape sequence: double the backslash, or use backticks";
                 return Err(SyntaxError::other(position, text));
             }
         };
@@ -234,7 +234,7 @@ impl<'a> Lexer<'a> {
         }
         // A byte escape of 0x80 or above would be only part of a UTF-8 character.
         let whole = char::from_u32(code).filter(|_| digits > 2 || code < 0x80);
-        whole.ok_or_else(|| SyntaxError::other(position, "the escape is no character"))
+        whole.ok_or_else(|| SyntaxError::other(position, "the escape is not a valid character"))
     }
 
     fn expect(&mut self, letter: char, tokens: &'static [&'static str]) -> Result<(), SyntaxError> {

@@ -219,7 +219,7 @@ impl Remote {
                 Err(CallerError::Call(CallError::Broken(error)))
                     if retries.allow(servers, sent, clock::now()) && clock::now() < deadline =>
                 {
-                    tracing::debug!("{method} is asked again: {error}");
+                    tracing::debug!("retrying {method}: {error}");
                 }
                 Err(CallerError::Call(CallError::Remote(text)))
                     if self.servers.reach == Reach::Wan

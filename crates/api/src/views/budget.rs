@@ -76,7 +76,10 @@ mod tests {
         assert_eq!(try_all(&mut budget, 2_000), 550);
         tokio::time::advance(Duration::from_secs(60)).await;
         assert_eq!(try_all(&mut budget, 2_000), 1_050);
-        assert!(budget.begin(clock::now(), false), "again is not first");
+        assert!(
+            budget.begin(clock::now(), false),
+            "a repeated fetch is not rate-limited"
+        );
     }
 
     #[tokio::test(start_paused = true)]

@@ -97,7 +97,7 @@ impl Replica {
                 }
                 Ok(None) => RETRY_UNSUPPORTED,
                 Err(error) => {
-                    tracing::debug!("the names that fail over are not known: {error}");
+                    tracing::debug!("failed to read the failover policies: {error}");
                     tokio::time::sleep(RETRY).await;
                     continue;
                 }

@@ -133,7 +133,7 @@ impl Follower {
         let picture = match answer {
             Ok(picture) => picture,
             Err(error) => {
-                tracing::debug!("{} cannot be kept current: {error}", self.wanted);
+                tracing::debug!("failed to refresh {}: {error}", self.wanted);
                 return Outcome::Failed;
             }
         };

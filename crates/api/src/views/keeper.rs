@@ -114,7 +114,7 @@ pub(super) struct Keeper {
 }
 
 impl Counts {
-    #[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
+    #[expect(clippy::cast_precision_loss, reason = "metric values")]
     fn new(metrics: &Metrics, views: &Arc<AtomicUsize>) -> Self {
         let counter = |name, help| metrics.register(name, help, Counter::default());
         let show = |name, help, count: &Arc<AtomicUsize>| {
@@ -122,22 +122,18 @@ impl Counts {
             metrics.show(name, help, move || count.load(Ordering::Relaxed) as f64);
         };
         let missing = Arc::default();
-        show("views", "Names that are kept current for DNS", views);
-        show(
-            "views_missing",
-            "Names that servers have said do not exist",
-            &missing,
-        );
+        show("views", "Names that are cached and watched for DNS", views);
+        show("views_missing", "Names in the negative cache", &missing);
         Self {
             first: counter(
                 "views_reads",
-                "Reads of names that DNS was asked and did not have",
+                "Fetches of names that DNS did not have in its cache",
             ),
             refused: counter(
                 "views_refused",
-                "Such reads that were refused since there were too many",
+                "Fetches of uncached names that were rejected by the rate or concurrency limit",
             ),
-            failed: counter("views_failures", "Such reads that failed"),
+            failed: counter("views_failures", "Fetches of uncached names that failed"),
             missing,
         }
     }
@@ -317,7 +313,7 @@ impl Keeper {
                 if let Some(picture) = picture
                     && let Err(error) = self.take(&wanted, picture)
                 {
-                    tracing::error!("{wanted} cannot be kept current: {error}");
+                    tracing::error!("{wanted} could not be updated: {error}");
                     // The view is now out of date and must not be served.
                     self.give_up(&wanted);
                     return;
@@ -332,7 +328,7 @@ impl Keeper {
         if !is_pinned(wanted)
             && let Err(error) = self.remove(wanted)
         {
-            tracing::error!("{wanted} cannot be let go of: {error}");
+            tracing::error!("{wanted} could not be evicted: {error}");
         }
     }
 
@@ -353,7 +349,7 @@ impl Keeper {
         if let Err(error) = &outcome {
             self.counts.failed.inc();
             self.unwatch_without_view(&key.0);
-            tracing::debug!("{} is not known: {error}", key.0);
+            tracing::debug!("failed to fetch {}: {error}", key.0);
         }
         for answer in waiting.now {
             tell(answer, outcome.clone());

@@ -95,13 +95,13 @@ pub enum Presence {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WantError {
     /// Too many uncached names are being fetched.
-    #[error("too many names are asked for the first time, try again")]
+    #[error("too many uncached names are being fetched, try again")]
     Busy,
     /// The read from the servers failed.
     #[error(transparent)]
     Read(#[from] MethodError),
     /// A server's response could not be applied.
-    #[error("the answer of a server makes no sense: {0}")]
+    #[error("invalid response from a server: {0}")]
     Answer(String),
     /// The agent is stopping.
     #[error("agent is stopping")]

@@ -184,7 +184,7 @@ const fn is_before(mut one: &[u8], mut other: &[u8]) -> bool {
 
 /// Encodes a key at compile time, so that writing it is a single fixed-size copy.
 pub const fn key<const OCTETS: usize>(key: &str) -> [u8; OCTETS] {
-    assert!(key.len() < 32, "a longer key is no fixstr");
+    assert!(key.len() < 32, "key is too long for a fixstr");
     let mut encoded = [0xa0 | key.len().to_le_bytes()[0]; OCTETS];
     encoded.split_at_mut(1).1.copy_from_slice(key.as_bytes());
     encoded

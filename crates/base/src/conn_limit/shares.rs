@@ -121,7 +121,7 @@ impl Share {
 
 async fn take_one(room: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     let one = Arc::clone(room).acquire_owned().await;
-    one.expect("nobody closes it")
+    one.expect("the semaphore is never closed")
 }
 
 impl Reservation {
@@ -197,7 +197,7 @@ mod tests {
         tokio::pin!(waiting);
         tokio::select! {
             biased;
-            _ = &mut waiting => panic!("there is no room"),
+            _ = &mut waiting => panic!("the quota is exhausted"),
             () = std::future::ready(()) => {}
         }
         // Other addresses are not blocked by the waiter.

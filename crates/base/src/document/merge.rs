@@ -202,5 +202,8 @@ pub fn whole(number: Number) -> Number {
 fn twice(place: Place, first: &Place) -> Problem {
     let first = first.line().map(|line| format!(", first in line {line}"));
     let first = first.unwrap_or_default();
-    Problem::at(place, format!("is given twice{first}: the last one counts"))
+    Problem::at(
+        place,
+        format!("is given twice{first}: the last value is used"),
+    )
 }

@@ -107,7 +107,7 @@ pub fn optional(feature: &'static str, outcome: Result<(), impl std::fmt::Displa
         && !refused.contains(&feature)
     {
         refused.push(feature);
-        tracing::warn!(target: "herald::agent", "going on without {feature}: {error}");
+        tracing::warn!(target: "herald::agent", "continuing without {feature}: {error}");
     }
 }
 

@@ -23,7 +23,7 @@ const WAITING_OCTETS_MAX: usize = 256 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListenError {
     /// The listener limit is reached. Safe to retry later.
-    #[error("too many listen to the log, at most {LISTENERS_MAX} may")]
+    #[error("too many log listeners, at most {LISTENERS_MAX} are allowed")]
     TooMany,
 }
 

@@ -89,7 +89,7 @@ impl Metrics {
             .entry(TypeId::of::<T>())
             .or_insert_with(|| Box::new(register(self)));
         set.downcast_ref::<T>()
-            .expect("a set is kept under its own type")
+            .expect("a set is stored under its own TypeId")
             .clone()
     }
 

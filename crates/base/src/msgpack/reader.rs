@@ -182,7 +182,7 @@ impl<'a> Reader<'a> {
         match self.octet()? {
             0xc0 | 0xc2 | 0x00 => Ok(false),
             0xc3 | 0x01 => Ok(true),
-            marker => Err(unexpected(marker, "a truth value")),
+            marker => Err(unexpected(marker, "a boolean")),
         }
     }
 
@@ -202,7 +202,7 @@ impl<'a> Reader<'a> {
             }
             #[expect(
                 clippy::cast_precision_loss,
-                reason = "whole numbers stand where small ones are expected"
+                reason = "integers in float fields are expected to be small"
             )]
             _ => Ok(self.integer()? as f64),
         }

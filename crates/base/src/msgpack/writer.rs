@@ -186,5 +186,5 @@ fn low(count: u16) -> u8 {
 
 /// Converts a length to the format's 32 bits; herald's values are far shorter.
 fn length(count: usize) -> u32 {
-    u32::try_from(count).expect("nothing that is written is longer than 4 GiB")
+    u32::try_from(count).expect("encoded values are shorter than 4 GiB")
 }

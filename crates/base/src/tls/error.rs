@@ -28,7 +28,7 @@ pub enum TlsError {
     #[error("server name {0:?} is neither a host name nor an IP address")]
     ServerName(String),
     /// The cluster's server name is not valid in a certificate.
-    #[error("server name {0:?} is no host name")]
+    #[error("server name {0:?} is not a host name")]
     ClusterName(String),
     /// No verifier can be built from the CAs.
     #[error("authorities: {0}")]

@@ -37,11 +37,11 @@ pub const INSTANCES_MAX: usize = 1_000;
 const CHARACTERS_MAX: usize = 512;
 
 /// The note that explains SERVFAIL before the catalog is loaded.
-const NOT_LOADED: &str = "no state of the catalog is loaded yet: what needs one fails (not ready) \
+const NOT_LOADED: &str = "the catalog is not loaded yet: queries that need it fail (not ready) \
                           until a server has been reached";
 
 /// The note that explains where a client agent's answers come from.
-const PARTIAL: &str = "this client agent has what servers told it of names that were asked for, under \
+const PARTIAL: &str = "this client agent caches the names that have been queried, under \
                        an index of its own; it asks a server for others";
 
 /// Explains answers. Clones are cheap and see configuration reloads.
@@ -100,7 +100,7 @@ impl Question {
     fn name(&self) -> Name {
         let mut name = Name::default();
         name.read(&self.wire)
-            .expect("`parse` makes whole names that are not too long");
+            .expect("`parse` only produces valid names");
         name
     }
 
@@ -179,12 +179,12 @@ impl Explainer {
         let mut notes = rule.notes;
         notes.extend(failover);
         if sources.unencodable.get() > 0 {
-            notes.push("records that no message can carry were left out".to_owned());
+            notes.push("records that cannot be encoded were omitted".to_owned());
         }
         notes.extend(staleness(&sources, &settings));
         if settings.is_foreign {
             notes.push(format!(
-                "all of this is what servers of {} have told",
+                "all of this was reported by the servers of {}",
                 settings.datacenter
             ));
         } else if !sources.catalog.is_whole() {

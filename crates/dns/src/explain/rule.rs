@@ -20,7 +20,7 @@ use crate::wire::encode::rtype;
 use crate::wire::name::{DottedName, Name};
 
 /// The meaning reported for a name that needs the catalog, while none is loaded.
-const NOT_LOADED: &str = "not known: this agent has no state of the catalog yet";
+const NOT_LOADED: &str = "not known: this agent has not loaded the catalog yet";
 
 /// The rule that matched a name, with its details.
 #[derive(Debug, Default)]
@@ -121,7 +121,7 @@ fn below_zone(
             Subject::Node { .. } | Subject::Service { .. } | Subject::Query { .. },
             Place::Elsewhere,
         ) => {
-            let meaning = "what that datacenter knows cannot be asked, and NXDOMAIN would be a lie";
+            let meaning = "that datacenter cannot be queried, and NXDOMAIN might be wrong";
             return Rule::new("unreachable datacenter", meaning);
         }
         (subject, _) => subject,
@@ -208,17 +208,19 @@ fn complaint(flaw: Flaw, settings: &Settings) -> String {
     let here = &settings.datacenter;
     match flaw {
         Flaw::Datacenter => {
-            format!("what stands before the zone is no known datacenter; this one is {here}")
+            format!("the label before the zone is not a known datacenter; this one is {here}")
         }
         Flaw::NoKeyword => {
-            "the name has none of the labels service, node, query and addr, and is no datacenter"
+            "the name has none of the labels service, node, query and addr, and is not a datacenter"
                 .to_owned()
         }
         Flaw::Unbuilt => "names with connect, ingress or virtual do not exist here".to_owned(),
         Flaw::Address => {
             "before addr, 8 or 32 hexadecimal digits are needed and nothing else".to_owned()
         }
-        Flaw::Doubled => "the zone stands in the name twice, as a search list makes it".to_owned(),
+        Flaw::Doubled => {
+            "the zone appears twice in the name, as happens with a search list".to_owned()
+        }
     }
 }
 
@@ -296,7 +298,7 @@ fn service_name(
         }
         Err(Absence::Empty) => Rule::new(
             "empty non-terminal",
-            "no instances, but longer names denote some (RFC 8020)",
+            "no instances, but longer names match some (RFC 8020)",
         )
         .with_negative_ttl(settings),
         Err(Absence::Address(ip)) => {

@@ -36,7 +36,7 @@ const FALLBACK_MAX_TTL: Duration = Duration::from_secs(30);
 figures! {
     /// The metrics of the recursors.
     pub(super) struct Figures {
-        lookups: Counter[outcome] = "dns_recursor_lookups", "Lookups of outside names, by outcome";
+        lookups: Counter[outcome] = "dns_recursor_lookups", "Lookups of external names, by outcome";
         timeouts: Counter = "dns_recursor_timeouts", "Questions that a recursor did not answer";
     }
 }

@@ -110,7 +110,7 @@ impl Server {
         if health.responded_at < Some(since) && !health.is_silent {
             health.is_silent = true;
             let address = self.address;
-            tracing::warn!("recursor {address} does not respond, and is asked last: {error}");
+            tracing::warn!("recursor {address} is not responding and will be tried last: {error}");
         }
     }
 

@@ -206,8 +206,11 @@ impl Counters {
             ),
             turned_away: register("dns_tcp_turned_away", "Connections over the limit"),
             accept_errors: register("dns_tcp_accept_errors", "Accepts that failed"),
-            slow_full: register("dns_slow_full", "Slow queries refused for want of room"),
-            slow_late: register("dns_slow_late", "Slow queries not answered in time"),
+            slow_full: register(
+                "dns_slow_full",
+                "Queries rejected because the slow path was full",
+            ),
+            slow_late: register("dns_slow_late", "Queries that timed out on the slow path"),
             sockets,
         });
         this.show(metrics);
@@ -225,9 +228,9 @@ impl Counters {
         show("dns_questions", help, Figure::Questions);
         let help = "Answers sent, by RCODE";
         show("dns_answers", help, Figure::Answers);
-        let help = "Answers older than what the leader may know";
+        let help = "Answers that may be older than the leader's state";
         show("dns_stale_answers", help, Figure::Sum(|row| &row.stale));
-        let help = "Answers that leave instances out";
+        let help = "Answers that omit instances";
         show("dns_partial_answers", help, Figure::Sum(|row| &row.partial));
         let help = "Answers from another datacenter, for a name with dns-failover";
         show(
@@ -235,11 +238,11 @@ impl Counters {
             help,
             Figure::Sum(|row| &row.failed_over),
         );
-        let help = "Queries not answered: they had waited too long";
+        let help = "Queries shed because they had waited too long";
         show("dns_shed", help, Figure::Sum(|row| &row.shed));
-        let help = "Messages that are no queries";
+        let help = "Messages dropped because they are not queries";
         show("dns_dropped", help, Figure::Sum(|row| &row.dropped));
-        let help = "Answers the system refused to send";
+        let help = "Answers that the kernel failed to send";
         show("dns_send_errors", help, Figure::Sum(|row| &row.refused));
         let help = "Queries handed to the slow path";
         show("dns_slow", help, Figure::Sum(|row| &row.slow));
@@ -333,7 +336,7 @@ impl SumMetric {
         Ok(())
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+    #[expect(clippy::cast_precision_loss, reason = "only displayed as a metric")]
     fn times(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         for transport in [Transport::Udp, Transport::Tcp] {
             let labels = [("transport", transport.to_string())];

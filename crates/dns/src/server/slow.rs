@@ -147,10 +147,10 @@ impl Help {
 impl From<StaticZones> for Help {
     /// Creates sources with only static zones, default settings and nothing to wait for.
     fn from(zones: StaticZones) -> Self {
-        let name = "a datacenter and a node may have this name";
+        let name = "the datacenter and node names are valid";
         let mut options = Options::new("dc1".parse().expect(name), "n1".parse().expect(name));
         options.slow_zones = zones.origins().to_vec();
-        let settings = Settings::new(options).expect("the defaults are sound");
+        let settings = Settings::new(options).expect("the defaults are valid");
         Self {
             zones,
             recursors: Recursors::new(

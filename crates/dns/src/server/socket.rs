@@ -46,7 +46,7 @@ pub struct BindError {
 /// The destination address of a datagram, recorded for wildcard sockets.
 #[cfg_attr(
     not(target_os = "linux"),
-    expect(dead_code, reason = "only Linux tells the address that was asked")
+    expect(dead_code, reason = "only Linux reports the destination address")
 )]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Local {
@@ -411,7 +411,7 @@ mod system {
 
     #[expect(
         clippy::unnecessary_wraps,
-        reason = "has the signature of its Linux twin"
+        reason = "matches the signature of the Linux version"
     )]
     pub(super) fn prepare(_: &Socket, _: SocketAddr) -> io::Result<()> {
         Ok(())

@@ -87,13 +87,13 @@ enum Next {
 /// Why a connection is closed. The peer is not notified.
 #[derive(Debug, thiserror::Error)]
 enum CloseReason {
-    #[error("the peer closed, or failed: {0}")]
+    #[error("the connection was closed or failed: {0}")]
     Peer(#[from] io::Error),
     #[error("the peer stalled")]
     Stalled,
-    #[error("a message of {0} octets is no query")]
+    #[error("a message of {0} octets is too short for a query")]
     Runt(usize),
-    #[error("the agent stops")]
+    #[error("the agent is stopping")]
     Stopping,
 }
 
@@ -136,7 +136,7 @@ impl<H: Handler> Server<H> {
         let Ok(place) = self.clients.enter(peer.ip()) else {
             self.counters.turned_away.inc();
             if self.refusal_log.is_due(peer.ip()) {
-                tracing::warn!(client = %peer.ip(), "refused a DNS connection: too many are open");
+                tracing::warn!(client = %peer.ip(), "rejected a DNS connection: too many are open");
             }
             return;
         };

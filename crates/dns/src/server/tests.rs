@@ -119,7 +119,7 @@ struct Fragile {
 impl Handler for Fragile {
     fn handle(&mut self, received: &ReceivedQuery, buffer: &mut [u8]) -> Reply {
         self.broken |= buffer[1] == 13;
-        assert!(!self.broken, "as the test wants");
+        assert!(!self.broken, "intentional panic");
         Identity.handle(received, buffer)
     }
 }

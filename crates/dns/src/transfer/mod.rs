@@ -50,7 +50,7 @@ figures! {
     struct Figures {
         transfers: Counter[outcome] = "dns_transfers", "Requests for the zone, by outcome";
         notifies: Counter[outcome] = "dns_notifies", "NOTIFY messages, by outcome";
-        left_out: Gauge = "dns_transfer_left_out", "Instances beyond the limit of records in a transfer";
+        left_out: Gauge = "dns_transfer_left_out", "Instances omitted from transfers by the record limit";
     }
 }
 

@@ -127,7 +127,10 @@ impl QueryCall {
 
 /// The results fetched from the upstream for one query.
 #[derive(Clone, Debug, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "each is a reply of its own")]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each is an independent result"
+)]
 pub struct UpstreamFacts {
     pub(super) names: Vec<(ViewKey, Presence)>,
     pub(super) leader: Leader,

@@ -124,7 +124,7 @@ fn address_of(index: usize) -> SocketAddr {
 
 fn index_of(address: SocketAddr) -> usize {
     let SocketAddr::V4(v4) = address else {
-        panic!("{address} is nobody's");
+        panic!("{address} belongs to no member");
     };
     let [.., high, low] = v4.ip().octets();
     usize::from(u16::from_be_bytes([high, low]))
@@ -396,7 +396,7 @@ impl Network {
         }
         let parts = parts(&payload);
         for part in parts {
-            let message = Message::decode(part).expect("what is sent can be read");
+            let message = Message::decode(part).expect("a sent message decodes");
             let from = address_of(from);
             self.handle(to, Input::Packet { from, message });
         }
@@ -485,7 +485,7 @@ impl Network {
         if !self.is_awake(to) {
             return;
         }
-        let message = StreamMessage::decode(octets).expect("what is sent can be read");
+        let message = StreamMessage::decode(octets).expect("a sent message decodes");
         let StreamMessage::PushPull(remote) = message else {
             panic!("an exchange is expected");
         };

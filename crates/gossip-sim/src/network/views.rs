@@ -47,7 +47,7 @@ impl Network {
                 if !right(index, state, running) {
                     let (own, name) = (&member.swim.own().name, &node.name);
                     let what = if running { "runs" } else { "does not run" };
-                    return Err(format!("{own} takes {name}, which {what}, for {state:?}"));
+                    return Err(format!("{own} sees {name}, which {what}, as {state:?}"));
                 }
             }
         }

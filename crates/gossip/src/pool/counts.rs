@@ -52,17 +52,17 @@ figures! {
         octets_out: Counter[pool] = "gossip_octets_sent", "Octets of packets sent";
         messages: Counter[pool, type] = "gossip_messages", "Messages received, by type";
         dropped: Counter[pool, reason] = "gossip_dropped", "Packets and messages dropped";
-        streams: Counter[pool, end] = "gossip_streams", "Streams accepted, by their end";
-        refused: Counter[pool] = "gossip_refused", "Members refused";
+        streams: Counter[pool, end] = "gossip_streams", "Inbound streams, by outcome";
+        refused: Counter[pool] = "gossip_refused", "Members rejected by admission";
         probes_failed: Counter[pool] = "gossip_probes_failed", "Probes that were not answered";
         suspicions: Counter[pool] = "gossip_suspicions", "Members that became suspect";
         coordinate_resets: Counter[pool] = "gossip_coordinate_resets",
-            "Times the coordinate of this node began anew";
+            "Resets of this node's network coordinate";
         members: Gauge[pool, status] = "gossip_members", "Members, by status";
         clocks: Gauge[pool, clock] = "gossip_clock", "Lamport times of the pool";
-        queues: Gauge[pool, queue] = "gossip_queue_length", "Messages that wait";
+        queues: Gauge[pool, queue] = "gossip_queue_length", "Queued messages";
         health_score: Gauge[pool] = "gossip_health_score",
-            "How far this node doubts itself; 0 is well";
+            "Lifeguard local health score; 0 is healthy";
     }
 }
 

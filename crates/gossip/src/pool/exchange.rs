@@ -71,7 +71,7 @@ pub(super) fn carry_out(shared: &Arc<Shared>, request: Request) {
         return;
     }
     let Ok(place) = Arc::clone(&shared.outgoing).try_acquire_owned() else {
-        tracing::debug!("no stream to {to}: too many are open");
+        tracing::debug!("not opening a stream to {to}: too many are open");
         return;
     };
     let of_task = Arc::clone(shared);
@@ -90,7 +90,7 @@ pub(super) fn carry_out(shared: &Arc<Shared>, request: Request) {
             }
             Request::Exchange { to, join } => {
                 if let Err(error) = push_pull(&of_task, to, join, false).await {
-                    tracing::debug!("no exchange with {to}: {error}");
+                    tracing::debug!("push/pull with {to} failed: {error}");
                 }
             }
         }
@@ -115,7 +115,7 @@ fn push_pull_of(to: SocketAddr, answer: &[u8]) -> Result<PushPull<'_>, String> {
             let shown: String = error.chars().take(REMOTE_ERROR_LETTERS_MAX).collect();
             Err(format!("remote error: {}", shown.escape_debug()))
         }
-        Ok(_) => Err(format!("{to} answered with another message")),
-        Err(malformed) => Err(format!("{to} answered with no message: {malformed}")),
+        Ok(_) => Err(format!("{to} sent an unexpected message type")),
+        Err(malformed) => Err(format!("{to} sent a malformed message: {malformed}")),
     }
 }

@@ -66,7 +66,7 @@ pub(super) async fn work(
             let message = &answer.message;
             tracing::warn!(
                 pool,
-                "a key operation that a member asked for failed: {message}"
+                "a keyring operation requested by a member failed: {message}"
             );
         } else if operation != KeyOperation::List {
             tracing::info!(pool, "{}", told(&operation));
@@ -78,7 +78,7 @@ pub(super) async fn work(
 fn told(operation: &KeyOperation) -> &'static str {
     match operation {
         KeyOperation::Install(_) => "a gossip key was installed",
-        KeyOperation::Use(_) => "another gossip key encrypts from now on",
+        KeyOperation::Use(_) => "the primary gossip key was changed",
         KeyOperation::Remove(_) => "a gossip key was removed",
         KeyOperation::List => "the gossip keys were listed",
     }

@@ -54,7 +54,7 @@ pub(super) async fn absent(shared: &Shared, nodes: &[NodeState<'_>]) -> Vec<Stri
     }
     let absent: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
     if !absent.is_empty() {
-        tracing::debug!("said to be members, but do not answer: {absent:?}");
+        tracing::debug!("listed as alive but not responding: {absent:?}");
     }
     absent
 }

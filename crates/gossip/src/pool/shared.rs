@@ -68,7 +68,7 @@ impl RemoteState {
     pub(super) fn decode(&self) -> Result<PushPull<'_>, String> {
         let message = StreamMessage::decode(&self.content).map_err(|error| error.to_string())?;
         let StreamMessage::PushPull(mut remote) = message else {
-            return Err(format!("{} answered with another message", self.from));
+            return Err(format!("{} sent an unexpected message type", self.from));
         };
         remote.set_dead(&self.absent);
         Ok(remote)

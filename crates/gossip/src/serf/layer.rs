@@ -390,7 +390,7 @@ impl Delegate for Layer {
     fn merge_state(&mut self, now: Time, join: bool, octets: &[u8], actions: &mut Actions) {
         match state::State::decode(octets) {
             Ok(state) => self.merge(now, join, &state, actions),
-            Err(cause) => tracing::trace!("state of a push/pull is left out: {cause}"),
+            Err(cause) => tracing::trace!("ignoring malformed push/pull state: {cause}"),
         }
     }
 }
@@ -405,7 +405,7 @@ impl Layer {
         match coordinate::read_payload(payload) {
             Ok(other) => {
                 if let Err(cause) = self.locator.measure(&node.name, other, time) {
-                    tracing::trace!(node = %node.name, "round trip does not count: {cause}");
+                    tracing::trace!(node = %node.name, "ignoring round trip sample: {cause}");
                 }
             }
             Err(cause) => tracing::trace!(node = %node.name, "no coordinate: {cause}"),

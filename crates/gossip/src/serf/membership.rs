@@ -96,7 +96,7 @@ impl Layer {
         if own && leave.time > record.status_time && self.leave == Leave::No {
             if self.quiet_until <= now {
                 self.quiet_until = now + QUIET;
-                tracing::info!("somebody says that this node leaves: it stays");
+                tracing::info!("refuting a leave intent about this node");
             }
             self.declare_join();
             return false;

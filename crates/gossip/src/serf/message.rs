@@ -35,7 +35,7 @@ const FLAG_ACKNOWLEDGEMENT: u32 = 1;
 pub(super) enum MessageError {
     #[error("message is empty")]
     Empty,
-    #[error("message has {octets} octets, at most {OCTETS_MAX} are taken in")]
+    #[error("message has {octets} octets, at most {OCTETS_MAX} are accepted")]
     Long { octets: usize },
     #[error("message type {0} is not known")]
     Type(u8),

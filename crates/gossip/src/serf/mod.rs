@@ -114,7 +114,7 @@ impl Serf {
         }
         while let Some(name) = self.layer.challenged.pop() {
             let asked = self.below(now, swim::Input::Challenge { node: &name }, actions);
-            debug_assert!(asked.is_ok(), "only exchanges are refused");
+            debug_assert!(asked.is_ok(), "only a push/pull can be rejected");
         }
         self.layer.settle(actions);
         outcome
@@ -206,7 +206,7 @@ impl Serf {
         if self.layer.is_intent_told(now) {
             self.layer.begin_departure(now);
             let gone = self.below(now, swim::Input::Leave, actions);
-            gone.expect("only exchanges are refused");
+            gone.expect("only a push/pull can be rejected");
         }
         self.layer.advance_departure(now, actions);
     }

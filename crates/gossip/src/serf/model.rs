@@ -119,7 +119,7 @@ pub enum SerfError {
     #[error("no node found with name {0:?}")]
     Unknown(String),
     /// Too many local queries are in flight.
-    #[error("{limit} queries of this node wait for answers already")]
+    #[error("this node already has {limit} queries in flight")]
     Queries {
         /// The maximum number.
         limit: usize,

@@ -35,7 +35,7 @@ impl Layer {
         let message = match Message::decode(octets) {
             Ok(message) => message,
             Err(cause) => {
-                tracing::trace!(%from, "message is left out: {cause}");
+                tracing::trace!(%from, "ignoring malformed message: {cause}");
                 return;
             }
         };
@@ -214,7 +214,7 @@ impl Layer {
                     self.pending.push(id, asker);
                 }
                 Ok(None) => {}
-                Err(cause) => tracing::trace!(query = name, "query is left out: {cause}"),
+                Err(cause) => tracing::trace!(query = name, "ignoring malformed query: {cause}"),
             },
         }
     }
@@ -258,7 +258,7 @@ impl Layer {
         };
         // Respond only to members, or a forged query could flood any address.
         if !self.members.is_address(to) {
-            tracing::trace!(%to, "query of somebody who is no member is not answered");
+            tracing::trace!(%to, "ignoring a query from a non-member");
             return;
         }
         actions.send(to, false, |out| {
@@ -344,7 +344,7 @@ impl Layer {
     fn relay(&mut self, relay: &message::Relay<'_>, actions: &mut Actions) {
         if relay.inner.is_empty() || !self.members.is_address(relay.address) {
             let (node, to) = (relay.node, relay.address);
-            tracing::trace!(node, %to, "nothing is passed on to somebody who is no member");
+            tracing::trace!(node, %to, "dropping a relay that is empty or addressed to a non-member");
             return;
         }
         actions.send(relay.address, false, |out| {

@@ -343,7 +343,7 @@ impl Swim {
             return;
         }
         tracing::info!(
-            "{} is at {} now: nobody answers at {before} any more",
+            "{} moved to {}: its old address {before} no longer responds",
             node.name,
             node.address
         );

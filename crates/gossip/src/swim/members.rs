@@ -489,7 +489,7 @@ mod tests {
             seen.remove(&gone);
             while seen.len() < 9 {
                 let slot = members.next_turn(&mut random, NOW, KEEP).unwrap();
-                assert!(seen.insert(slot), "{slot} has had its turn");
+                assert!(seen.insert(slot), "{slot} was probed twice");
             }
         }
     }

@@ -313,7 +313,7 @@ impl Swim {
             if count == STREAMS_TOLD {
                 tracing::warn!(
                     node = %probe.name,
-                    "answers over a stream but not over packets: is UDP let through?"
+                    "node responds over TCP but not UDP: check that UDP is not blocked"
                 );
             }
             self.probes.streamed = Some((probe.name, sequence));

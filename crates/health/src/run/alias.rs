@@ -50,7 +50,7 @@ pub(super) async fn run(
     service: &str,
     octets_max: usize,
 ) -> Outcome {
-    let late = |limit| format!("no answer about what is followed within {limit:?}");
+    let late = |limit| format!("the alias target could not be looked up within {limit:?}");
     let deadline = Deadline::after(LOOK_LIMIT);
     match deadline.or_late(probe.look(node, service), late).await? {
         AliasTarget::Known(checks) => Ok(worst(&checks, octets_max)),

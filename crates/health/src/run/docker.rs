@@ -33,7 +33,7 @@ async fn call(run: Run<'_>, container: &str, args: &[String]) -> Outcome {
     let body = json!({"AttachStdout": true, "AttachStderr": true, "Cmd": args});
     let created = read_json(ask(socket, &create, Some(body)).await?).await?;
     let id = created.get("Id").and_then(Value::as_str);
-    let id = encode(id.ok_or("the container engine names no exec id")?);
+    let id = encode(id.ok_or("the container engine returned no exec ID")?);
 
     let body = json!({"Detach": false, "Tty": false});
     let mut started = ask(socket, &format!("/exec/{id}/start"), Some(body)).await?;
@@ -45,7 +45,7 @@ async fn call(run: Run<'_>, container: &str, args: &[String]) -> Outcome {
 
     let state = read_json(ask(socket, &format!("/exec/{id}/json"), None).await?).await?;
     let code = state.get("ExitCode").and_then(Value::as_i64);
-    let code = code.ok_or("the container engine tells no exit code")?;
+    let code = code.ok_or("the container engine returned no exit code")?;
     Ok(report(judge_code(Some(code)), output.tail.into_text()))
 }
 

@@ -80,7 +80,7 @@ async fn read(answer: ResponseFuture) -> Result<u64, String> {
     if let Some(trailers) = body.trailers().await.map_err(broken)? {
         outcome(&trailers)?;
     }
-    serving_status(&octets).ok_or_else(|| "the answer is no health status".to_owned())
+    serving_status(&octets).ok_or_else(|| "the response is not a health status".to_owned())
 }
 
 /// Fails if `headers` contain a `grpc-status` other than OK.

@@ -227,7 +227,7 @@ fn basic(url: &Url) -> HeaderValue {
     pair.push(b':');
     pair.extend(decode(url.password().unwrap_or_default()));
     let value = format!("Basic {}", data_encoding::BASE64.encode(&pair));
-    HeaderValue::try_from(value).expect("base64 has no character that a header may not have")
+    HeaderValue::try_from(value).expect("base64 is a valid header value")
 }
 
 /// Decodes `%XX` escapes (RFC 3986 §2.1).

@@ -115,7 +115,7 @@ fn asking(query: &Query) -> Result<KeyQueryOptions, ApiError> {
 fn asking_for_change(query: &Query) -> Result<KeyQueryOptions, ApiError> {
     let asking = asking(query)?;
     if local_only(query)? {
-        let text = "Bad request: local-only is only for a list of the keys";
+        let text = "Bad request: local-only is only allowed when listing keys";
         return Err(ApiError::bad_request(text));
     }
     Ok(asking)

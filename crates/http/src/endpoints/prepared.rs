@@ -144,7 +144,7 @@ async fn execute(get: Get, headers: HeaderMap) -> Result<Response, ApiError> {
     let request = ExecuteRequest {
         name: get.tail("query name")?.into(),
         limit: limit.parse().map_err(|_| {
-            ApiError::bad_request(format!("Bad limit: {} is no integer", cut(limit)))
+            ApiError::bad_request(format!("Bad limit: {} is not an integer", cut(limit)))
         })?,
         connect: get.query.switch("connect")?,
         source: place(

@@ -79,7 +79,7 @@ impl ApiBody for SessionBody {
 
 #[expect(
     clippy::option_option,
-    reason = "the outer one is that of every reader"
+    reason = "every field reader returns the outer Option"
 )]
 fn lock_delay(field: &mut Field<'_>) -> Option<Option<Duration>> {
     match &field.node.value {

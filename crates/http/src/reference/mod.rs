@@ -22,19 +22,19 @@ use crate::endpoints::GROUPS;
 
 /// The query parameters that several operations share.
 const PARAMETERS: &str = "\
-cached: Lets the agent answer from its cache, also while no server can be reached. Adds the headers `X-Cache` and `Age`.
-consistent: Makes the leader confirm with a quorum that it still leads.
-dc: Datacenter to ask; the agent's own by default.
-filter: Expression that selects the rows.
-index: Makes a long poll, which waits for a change after this `X-Consul-Index`.
-max_stale: A duration; it has the effect of `stale`.
-near: Sorts by round-trip time from this node; `_agent` is the agent's own.
-node-meta: Keeps the nodes that have this `key:value`; may be repeated.
-pretty: Indents the JSON.
-relay-factor: Number of other members, 0 to 5, through which each member also sends its answer.
-stale: Lets any server answer from its own state, also without a leader.
-tag: Keeps the instances that have this tag; may be repeated.
-wait: Longest time that a long poll waits, such as `30s`.
+cached: Lets the agent respond from its cache, even when no server is reachable. Adds the `X-Cache` and `Age` headers.
+consistent: Makes the leader confirm with a quorum that it is still the leader.
+dc: Datacenter to query; the agent's own by default.
+filter: Expression that filters the results.
+index: Makes this a blocking query, which waits for a change after this `X-Consul-Index`.
+max_stale: A duration; equivalent to `stale`.
+near: Sorts by round-trip time from this node; `_agent` means the agent's own node.
+node-meta: Returns only nodes with this metadata `key:value`; may be repeated.
+pretty: Pretty-prints the JSON.
+relay-factor: Number of other members, 0 to 5, through which each member also relays its response.
+stale: Lets any server respond from its own state, even without a leader.
+tag: Returns only instances with this tag; may be repeated.
+wait: Maximum time that a blocking query waits, such as `30s`.
 wan: `1` selects the WAN pool instead of the LAN pool.";
 
 /// The parameters of every read of the replicated state.
@@ -42,16 +42,16 @@ const READ_PARAMETERS: [&str; 6] = ["dc", "index", "wait", "stale", "max_stale",
 
 /// The response headers of those reads.
 const READ_HEADERS: &str = "\
-X-Consul-Index: Index of the state that the answer shows; the next long poll passes it as `index`.
-X-Consul-KnownLeader: Whether the server that answered knows a leader.
-X-Consul-LastContact: Milliseconds since that server heard from the leader.
-X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Reads of coordinates, keys and sessions lack it.";
+X-Consul-Index: Index of the returned state; pass it as `index` in the next blocking query.
+X-Consul-KnownLeader: Whether the responding server knows of a leader.
+X-Consul-LastContact: Milliseconds since that server last heard from the leader.
+X-Consul-Effective-Consistency: `leader`, `consistent` or `stale`. Omitted for coordinate, KV and session reads.";
 
 /// The errors of those reads.
 const READ_ERRORS: &str = "\
 400: a parameter is invalid, or the datacenter cannot be reached.
-500: there is no leader, no server answers, or the agent stops.
-503: too many large answers are being made.";
+500: there is no leader, no server responds, or the agent is stopping.
+503: too many large responses are being encoded.";
 
 #[test]
 fn every_route_is_described_and_nothing_else() {
@@ -126,19 +126,27 @@ fn the_http_reference_is_current() {
 fn limits(config: &Config) -> String {
     let (count, time) = (|count: usize| count.to_string(), duration::format);
     let rows = [
-        ("octets of a body", count(config.body_octets_max), 413),
         (
-            "octets of all bodies in memory",
+            "request body size, in bytes",
+            count(config.body_octets_max),
+            413,
+        ),
+        (
+            "bytes of all request bodies in memory",
             count(config.bodies_octets_max),
             503,
         ),
         (
-            "bytes of unread responses; one address may have half",
+            "bytes of unread responses; one address may use half",
             count(config.max_response_bytes),
             503,
         ),
-        ("octets of a header", count(config.header_octets_max), 431),
-        ("fields of a header", count(config.header_fields_max), 431),
+        (
+            "header size, in bytes",
+            count(config.header_octets_max),
+            431,
+        ),
+        ("header fields", count(config.header_fields_max), 431),
         (
             "time for a header to arrive",
             time(config.header_deadline),
@@ -146,19 +154,19 @@ fn limits(config: &Config) -> String {
         ),
         ("time for a body to arrive", time(config.body_deadline), 408),
         (
-            "connections of one address",
+            "connections per client address",
             count(config.client_connections_max.remote),
             429,
         ),
         (
-            "connections of a loopback address",
+            "connections per loopback address",
             count(config.client_connections_max.loopback),
             429,
         ),
-        ("connections in all", count(config.connections_max), 503),
+        ("total connections", count(config.connections_max), 503),
     ];
     let rows = rows.map(|(what, limit, status)| [what.into(), limit, status.to_string()]);
-    table(["what", "limit", "status beyond it"], rows)
+    table(["what", "limit", "status when exceeded"], rows)
 }
 
 fn describe(operation: &Operation, named: &Named) -> Json {

@@ -80,8 +80,8 @@ fn schema(kind: &str, named: &Named) -> Json {
 fn body<T: ApiBody>() -> Json {
     let mut schema = of_shape(&Shape::of(|it| document::read(it, T::DIALECT, T::READER)));
     schema["description"] = json!(match T::DIALECT {
-        Dialect::StrictBody => "Names match in any case. An unknown field is refused.",
-        _ => "Names match in any case. An unknown field is skipped.",
+        Dialect::StrictBody => "Field names are case-insensitive. Unknown fields are rejected.",
+        _ => "Field names are case-insensitive. Unknown fields are ignored.",
     });
     schema
 }

@@ -117,7 +117,7 @@ async fn collect(
     let mut held = None;
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| {
-            ApiError::bad_request(format!("request body is broken: {error}")).close()
+            ApiError::bad_request(format!("cannot read request body: {error}")).close()
         })?;
         // Skip trailers.
         let Ok(data) = frame.into_data() else {

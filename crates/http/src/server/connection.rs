@@ -437,7 +437,7 @@ mod tests {
         let early = tokio::time::timeout(Duration::from_secs(4), server.read(&mut octet)).await;
         assert!(
             early.is_err(),
-            "the end is kept back while a request is served"
+            "EOF is held back while a request is being served"
         );
         server.write_all(b"answer").await.unwrap();
         drop(serving);

@@ -90,16 +90,16 @@ figures! {
     /// Request and connection metrics of the HTTP server.
     pub(crate) struct Counts {
         requests: Family<RequestLabels, Counter> = "http_requests",
-            "Requests answered, by API group, method and status";
+            "Requests served, by API group, method and status";
         times: Family<TimeLabels, Histogram> = "http_request_seconds",
-            "Time from a request's header to its answer; those that name an index or a hash \
-             may wait for a change",
+            "Time from request header to response; requests with an index or a hash \
+             may be blocking queries",
             Family::new_with_constructor(histogram as fn() -> Histogram);
         limits: Counter[limit] = "http_limits",
-            "Requests and connections refused or cut off, by the limit they met";
+            "Requests and connections rejected or closed, by the limit they hit";
         accepted: Counter = "http_connections_accepted", "Connections accepted";
         pub(crate) open: Gauge = "http_connections", "Connections open";
-        pub(crate) blocked: Gauge = "http_blocked_reads", "Reads waiting for a change";
+        pub(crate) blocked: Gauge = "http_blocked_reads", "Blocking queries waiting for a change";
     }
 }
 

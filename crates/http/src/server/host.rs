@@ -150,7 +150,7 @@ fn named_host<B>(request: &Request<B>) -> Result<Option<Authority>, ApiError> {
         None if field.is_empty() => Ok(None),
         None => Authority::try_from(field.as_bytes())
             .map(Some)
-            .map_err(|_| ApiError::bad_request(format!("{field:?} is no host"))),
+            .map_err(|_| ApiError::bad_request(format!("{field:?} is not a valid host"))),
     }
 }
 

@@ -168,7 +168,7 @@ impl Server {
             ),
         };
         if self.refusal_log.is_due(client) {
-            tracing::warn!(%client, "refused an HTTP connection: {text}; {cure}");
+            tracing::warn!(%client, "rejected an HTTP connection: {text}; {cure}");
         }
         let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() else {
             return;
@@ -336,7 +336,7 @@ fn redirect(method: &Method, uri: &Uri) -> Option<Response<Body>> {
 /// Builds a 301 response to `target`, with a link in the body for GET.
 pub(crate) fn moved(method: &Method, target: &str) -> Response<Body> {
     let Ok(location) = HeaderValue::from_str(target) else {
-        return ApiError::bad_request("request target is no URL").into_response();
+        return ApiError::bad_request("request target is not a valid URL").into_response();
     };
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;

@@ -70,7 +70,7 @@ impl ResponseBudget {
             .of(client)
             .try_hold(length.min(self.max_client_bytes));
         let reservation = reservation.ok_or_else(|| {
-            let reason = "too many large responses wait to be read";
+            let reason = "too many large responses are waiting to be read";
             match response.extensions().get::<OverBudget>() {
                 Some(OverBudget(error)) => error(reason),
                 None => ApiError::new(

@@ -265,9 +265,7 @@ fn table(title: &str, heads: &[&str], mut rows: impl Iterator<Item = Vec<String>
     if total > shown {
         put(
             &mut html,
-            format_args!(
-                "<p>the first {shown} of {total}; ask for a part of a name to see others</p>"
-            ),
+            format_args!("<p>the first {shown} of {total}; filter by name to see others</p>"),
         );
     }
     html.push_str("</section>\n");

@@ -104,7 +104,7 @@ fn decide(
     if let Some(first) = founders.min_by_key(|other| other.id)
         && first.id < own.id
     {
-        return Decision::Wait(format!("{} to found the cluster", first.peer.name));
+        return Decision::Wait(format!("{} to bootstrap the cluster", first.peer.name));
     }
     let others = others.into_iter().map(|other| (other.id, other.peer));
     Decision::Found(alone.into_iter().chain(others).collect())
@@ -124,7 +124,7 @@ fn mistake(own: &OwnServer, others: &[GossipServer]) -> Option<String> {
         } else if other.bootstrap {
             Some(format!(
                 "{name} has bootstrap set, so that it leads a cluster of its own: this server does \
-                 not found one with bootstrap_expect {expected}"
+                 not bootstrap one with bootstrap_expect {expected}"
             ))
         } else {
             None
@@ -202,7 +202,7 @@ impl<M: Members> Driver<M> {
                 },
                 Decision::Mistake(mistake) => {
                     seen = None;
-                    self.say(mistake, |text| tracing::error!("no cluster begins: {text}"));
+                    self.say(mistake, |text| tracing::error!("cannot bootstrap: {text}"));
                     LOOK
                 }
                 Decision::Wait(text) => {
@@ -249,9 +249,9 @@ impl<M: Members> Driver<M> {
     async fn found(&mut self, servers: BTreeMap<ServerId, Peer>) {
         let names = servers.values().map(|peer| &peer.name).join(", ");
         match self.raft.bootstrap(servers).await {
-            Ok(()) => tracing::info!("founded a cluster of {names}"),
+            Ok(()) => tracing::info!("bootstrapped a cluster of {names}"),
             Err(error) => self.say(error.to_string(), |text| {
-                tracing::error!("cannot found a cluster of {names}: {text}");
+                tracing::error!("cannot bootstrap a cluster of {names}: {text}");
             }),
         }
     }

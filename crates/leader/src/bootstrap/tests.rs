@@ -96,7 +96,7 @@ fn exactly_one_of_three_founds_whoever_looks() {
     );
     for number in [2, 3] {
         let decision = decided(&own(number, 3), &members, PeerAnswer::Free);
-        waits_for(&decision, "s1 to found");
+        waits_for(&decision, "s1 to bootstrap");
     }
 }
 

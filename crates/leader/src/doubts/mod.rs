@@ -172,7 +172,7 @@ impl<P: Witness> Doubter<P> {
         drop(state);
         for batch in news.chunks(OPERATIONS_MAX) {
             if let Err(error) = self.propose(batch).await {
-                tracing::debug!("{} doubts are not written: {error}", news.len());
+                tracing::debug!("{} unreachable marks were not written: {error}", news.len());
                 return false;
             }
         }
@@ -196,11 +196,11 @@ impl<P: Witness> Doubter<P> {
         for (node, doubted) in doubts {
             if *doubted {
                 tracing::info!(
-                    "node {node} is doubted: its agent cannot be reached. Its services are answered \
+                    "node {node} is marked unreachable: its agent does not respond. Its services are answered \
                      only where there are no others"
                 );
             } else {
-                tracing::info!("node {node} is no longer doubted");
+                tracing::info!("node {node} is no longer marked unreachable");
             }
         }
         Ok(())

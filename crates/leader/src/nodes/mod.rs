@@ -54,7 +54,7 @@ const RETURN: Duration = Duration::from_secs(35);
 enum RoundError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
-    #[error("{refused} of {all} operations were refused, the last one because: {reason}")]
+    #[error("{refused} of {all} operations were rejected, the last one because: {reason}")]
     Refused {
         refused: usize,
         all: usize,
@@ -124,7 +124,7 @@ impl<M: Members> Duty for Reconciler<M> {
                     let pause = retry;
                     retry = (retry * 2).min(self.config.interval);
                     tracing::warn!(
-                        "the catalog does not follow the members, next attempt in {pause:?}: {error}"
+                        "cannot reconcile the catalog with the members, retrying in {pause:?}: {error}"
                     );
                     (RETRY_MIN, pause)
                 }
@@ -199,7 +199,7 @@ impl<M: Members> Reconciler<M> {
         let member_once = |name: &NodeName| reap && self.members.was_member(name.as_str());
         let plan = plan::plan(&self.config, &members, &state, &member_once);
         for name in news(&mut self.unusable, plan.unusable) {
-            tracing::warn!("member {name:?} gets no node: its name is none that a node can have");
+            tracing::warn!("member {name:?} gets no node: its name is not a valid node name");
         }
         let removed = removals(&plan.operations, &state);
         drop(state);

@@ -284,7 +284,7 @@ async fn a_refusal_for_one_node_does_not_hold_up_the_others() {
     let error = reconciler.propose(&operations).await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "1 of 3 operations were refused, the last one because: \
+        "1 of 3 operations were rejected, the last one because: \
          failed inserting check: Missing service registration on node \"b\""
     );
     assert!(running.node("a").is_some() && running.node("c").is_some());

@@ -119,7 +119,7 @@ impl Refusals {
                     self.told.insert(text, now);
                 }
                 count if count == REFUSALS_MAX + 1 => {
-                    tracing::warn!("servers: more are refused; the next minute tells which");
+                    tracing::warn!("servers: more were rejected; they will be logged next minute");
                 }
                 _ => {}
             }

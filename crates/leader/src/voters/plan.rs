@@ -217,11 +217,11 @@ impl Planner<'_> {
             if server.voter && !self.majority_without(&gone) {
                 plan.refused.push(format!(
                     "{name} stays a voter though it has left: without it the voters that are alive \
-                     were no majority"
+                     would not be a majority"
                 ));
                 continue;
             }
-            let text = format!("{name} goes: it has left");
+            let text = format!("{name} is removed: it has left");
             return Some((Change::Remove(gone), text));
         }
         None
@@ -282,7 +282,7 @@ impl Planner<'_> {
         let mut learners = self.servers.iter().filter(|server| !server.voter);
         let server = learners.find(|it| self.silent(it.id) >= FORGOTTEN_AFTER)?;
         let Peer { name, address } = &server.peer;
-        let text = format!("{name} goes: it has not answered at {address} for a minute");
+        let text = format!("{name} is removed: it has not answered at {address} for a minute");
         Some((Change::Remove([server.id].into()), text))
     }
 
@@ -296,7 +296,7 @@ impl Planner<'_> {
             let Peer { name, address } = &seen.peer;
             if self.own.bootstrap && seen.bootstrap {
                 plan.refused.push(format!(
-                    "{name} is not taken in: it has bootstrap set, as this server has, so that each \
+                    "{name} is not added: it has bootstrap set, as this server has, so that each \
                      leads a cluster of its own; only one may have it"
                 ));
                 continue;
@@ -306,7 +306,7 @@ impl Planner<'_> {
                 plan.soon = true;
                 if self.silent(old.id).is_zero() {
                     plan.refused.push(format!(
-                        "{name} at {address} is not taken in: the server with id {} has its name, \
+                        "{name} at {address} is not added: the server with id {} has its name, \
                          and answers at {}",
                         old.id, old.peer.address
                     ));
@@ -318,7 +318,7 @@ impl Planner<'_> {
                 let called = self.calls.get(&place);
                 if matches!(called, Some(Answer::Silence(calls)) if *calls >= CALLS_IN_VAIN) {
                     plan.refused.push(format!(
-                        "{name} is not taken in: it does not answer at {address}; is TCP let through \
+                        "{name} is not added: it does not answer at {address}; is TCP let through \
                          there?"
                     ));
                 }
@@ -328,13 +328,13 @@ impl Planner<'_> {
                 identity.standing == ClusterRelation::Proven && identity.peer == seen.peer;
             if !returns && identity.standing != ClusterRelation::Free {
                 plan.refused.push(format!(
-                    "{name} at {address} is not taken in: it has the log of another cluster. If it \
+                    "{name} at {address} is not added: it has the log of another cluster. If it \
                      is to be a part of this one, stop it, move the directory `raft` of its data \
                      directory away, and start it again"
                 ));
                 continue;
             }
-            let text = format!("{name} at {address} is new, and learns");
+            let text = format!("{name} at {address} is added as a learner");
             return Some((Change::AddLearner(seen.id, seen.peer.clone()), text));
         }
         None

@@ -20,12 +20,12 @@ pub(super) fn registered(before: Option<&Service>, service: &Service) {
     if is_dns_label(&other) {
         tracing::warn!(
             service = name,
-            "the service's name is no host name: most software cannot look it up over DNS, but finds it as {other}"
+            "the service name is not a valid host name: most software cannot look it up over DNS, but finds it as {other}"
         );
     } else {
         tracing::warn!(
             service = name,
-            "the service's name is no host name: most software cannot look it up over DNS"
+            "the service name is not a valid host name: most software cannot look it up over DNS"
         );
     }
 }

@@ -106,7 +106,7 @@ impl Core {
     ) {
         match (check, self.state.check(&id).is_some()) {
             (Some(check), false) => {
-                tracing::info!(check = %id, reason = %check.notes, "maintenance begins");
+                tracing::info!(check = %id, reason = %check.notes, "maintenance enabled");
                 self.hold_drain(now, &id);
                 self.put_check(now, id, check, service);
             }
@@ -118,7 +118,7 @@ impl Core {
     }
 
     pub(super) fn end_maintenance(&mut self, id: CheckId) {
-        tracing::info!(check = %id, "maintenance ends");
+        tracing::info!(check = %id, "maintenance disabled");
         self.remove_check(&id);
         self.mark_check(id);
     }

@@ -266,7 +266,7 @@ impl Core {
         };
         let actions = machine.handle(now, Input::Timer);
         if let Some(report) = actions.report {
-            tracing::warn!(check = %id, "missed its time to live");
+            tracing::warn!(check = %id, "check missed its TTL");
             self.show(now, id, report);
         }
         let service = self

@@ -64,7 +64,7 @@ pub enum ReceiveError {
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// The ID is not a hyphenated UUID.
-    #[error("id has no {ID_CHARACTERS} characters of a UUID")]
+    #[error("id is not a UUID of {ID_CHARACTERS} characters")]
     Id,
 }
 

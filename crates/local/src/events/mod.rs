@@ -79,7 +79,10 @@ async fn follow(
             Ok(Some(event)) => keep.send_modify(|recent| *recent = with(recent, event)),
             Ok(None) => {}
             Err(RecvError::Lagged(missed)) => {
-                tracing::warn!(missed, "events came faster than they could be looked at");
+                tracing::warn!(
+                    missed,
+                    "dropped events that arrived faster than they could be processed"
+                );
             }
             Err(RecvError::Closed) => return,
         }
@@ -92,7 +95,9 @@ fn select(told: &UserEvent, local: &Local) -> Option<Event> {
         return None;
     }
     let (event, filters) = receive(told)
-        .inspect_err(|error| tracing::debug!(name = %told.name, "an event is left out: {error}"))
+        .inspect_err(
+            |error| tracing::debug!(name = %told.name, "ignoring an invalid event: {error}"),
+        )
         .ok()?;
     let state = local.state();
     let services = state.services().map(AsRef::as_ref);

@@ -219,7 +219,7 @@ fn set_aside(path: &Path, damaged: &[(usize, Vec<u8>, LineError)]) -> Result<(),
     let mut text = Vec::new();
     for (number, line, reason) in damaged {
         tracing::error!(
-            "{}: line {number} is damaged and left out, it is kept in {}: {reason}",
+            "{}: line {number} is damaged and was skipped; a copy is in {}: {reason}",
             path.display(),
             aside.display()
         );
@@ -239,7 +239,7 @@ fn encode(kind: Kind, lines: &[Vec<Record>]) -> Vec<u8> {
         herald: kind.name.to_owned(),
         version: VERSION,
     };
-    let mut text = serde_json::to_vec(&header).expect("a text and a number can be written");
+    let mut text = serde_json::to_vec(&header).expect("a string and a number always serialize");
     text.push(b'\n');
     for line in lines {
         record::write(line, &mut text);

@@ -236,7 +236,7 @@ impl LocalFiles {
         if journal.wants_rewrite() {
             let rewritten = journal.rewrite(all());
             if let Err(error) = rewritten {
-                tracing::warn!("will be tried again: {error}");
+                tracing::warn!("cannot compact the journal, will retry: {error}");
             }
         }
         for line in &mut lines {

@@ -62,8 +62,8 @@ figures! {
     /// Metrics of catalog syncs.
     pub(super) struct Counts {
         commands: Counter = "local_sync_commands", "Commands sent to the catalog";
-        failures: Counter = "local_sync_failures", "Rounds that failed and were repeated";
-        refusals: Counter = "local_sync_refusals", "Operations that the catalog refused";
+        failures: Counter = "local_sync_failures", "Sync rounds that failed and were retried";
+        refusals: Counter = "local_sync_refusals", "Operations that the catalog rejected";
     }
 }
 
@@ -109,7 +109,7 @@ impl Sync {
                     has_synced = true;
                     tell_of(held.settle(&self.config));
                     if told.success() {
-                        tracing::info!("the catalog is told again");
+                        tracing::info!("syncing to the catalog succeeded again");
                     }
                     if compared {
                         let nodes = self.config.nodes.get();
@@ -121,7 +121,7 @@ impl Sync {
                     self.counts.failures.inc();
                     let age = clock::now().saturating_duration_since(begin);
                     if (has_synced || !is_normal_at_start(&error, age)) && told.failure(&error) {
-                        tracing::warn!("telling the catalog failed, will retry: {error}");
+                        tracing::warn!("syncing to the catalog failed, will retry: {error}");
                     }
                     self.pause(pause).await;
                     pause = (pause * 2).min(self.config.retry_max);
@@ -232,13 +232,15 @@ impl Sync {
                 } else if refusal.is_denied() {
                     denied = Some(refusal);
                 } else {
-                    tracing::error!("the catalog refused an entry of this node: {refusal}");
+                    tracing::error!("the catalog rejected an entry of this node: {refusal}");
                     refused = true;
                 }
             }
         }
         if let Some(denied) = denied {
-            tracing::warn!("this agent may not tell the catalog all of its entries: {denied}");
+            tracing::warn!(
+                "this agent lacks permission to sync some of its entries to the catalog: {denied}"
+            );
         }
         Ok(!refused)
     }
@@ -270,10 +272,12 @@ impl Sync {
 fn tell_of(news: Option<News>) {
     match news {
         Some(News::Full(count, first)) => tracing::error!(
-            "the catalog has no room for {count} entries of this node, which are tried again until it \
-             has: {first}"
+            "the catalog is full: {count} entries of this node will be retried until it \
+             has capacity: {first}"
         ),
-        Some(News::Taken) => tracing::info!("the catalog has room again for this node's entries"),
+        Some(News::Taken) => {
+            tracing::info!("the catalog has capacity again for this node's entries")
+        }
         None => {}
     }
 }

@@ -138,7 +138,7 @@ impl Core {
         // A leader that has lost its quorum, or whose disk stalls, still holds what it appended. On
         // a timeout, keep collecting in the background so that the reservation lasts as long.
         let Ok(mut results) = timeout(self.deadline, &mut collect).await else {
-            tracing::debug!("no majority has stored commands in {:?}", self.deadline);
+            tracing::debug!("commands were not committed within {:?}", self.deadline);
             drop(tokio::runtime::Handle::current().spawn(collect));
             return vec![Err(SubmitError::Unknown); count];
         };

@@ -115,7 +115,7 @@ impl Recall {
     fn unmark(&self) {
         let Some(marker) = &self.marker else { return };
         if let Err(error) = fs::remove_file(marker).and_then(|()| sync_names(marker)) {
-            tracing::warn!("{} stays for now: {error}", marker.display());
+            tracing::warn!("cannot remove {}: {error}", marker.display());
         }
     }
 }

@@ -46,7 +46,7 @@ impl CommitFile {
     pub(super) fn write(&self, position: &LogId) {
         let content = seal(NAME.as_bytes(), encode(position));
         if let Err(error) = self.0.write_all_at(&content, 0) {
-            tracing::debug!("cannot keep how far the log is committed: {error}");
+            tracing::debug!("cannot write the commit index: {error}");
         }
     }
 }

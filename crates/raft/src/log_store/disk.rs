@@ -277,7 +277,7 @@ fn scan_facts(transaction: &ReadTransaction, path: &Path) -> Result<Facts, OpenE
         Some(FORMAT) => Ok(facts),
         Some(found) if found > FORMAT => Err(OpenError::Newer { path, found }),
         Some(found) => Err(damaged(&path, &format!("its format is {found}"))),
-        None => Err(damaged(&path, "it does not say its format")),
+        None => Err(damaged(&path, "it has no format version")),
     }
 }
 

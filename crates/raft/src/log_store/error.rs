@@ -50,8 +50,8 @@ pub enum OpenError {
 /// Returns the instructions for an operator whose log is lost.
 pub(crate) fn remedy(directory: &Path) -> String {
     format!(
-        "move the directory {} away and start again: the server then begins anew, gets everything \
-         from the others, and votes for nobody before it has",
+        "move the directory {} away and start again: the server then starts empty, copies everything \
+         from the others, and does not vote until it has caught up",
         directory.display(),
     )
 }

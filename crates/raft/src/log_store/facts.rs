@@ -39,7 +39,7 @@ macro_rules! facts {
             pub(super) fn read(&mut self, name: &str, body: &[u8]) -> Result<(), RecordError> {
                 self.set(match name {
                     $($key => Fact::$variant(decode(body)?),)*
-                    other => return Err(field("the name of a fact", &other)),
+                    other => return Err(field("the metadata key", &other)),
                 });
                 Ok(())
             }

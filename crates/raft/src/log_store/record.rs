@@ -36,7 +36,7 @@ const CHECKSUM_OCTETS: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum RecordError {
     /// The bytes differ from those that were written.
-    #[error("checksum is {found:08x}, octets give {computed:08x}")]
+    #[error("stored checksum is {found:08x}, computed checksum is {computed:08x}")]
     Checksum {
         /// The stored checksum.
         found: u32,

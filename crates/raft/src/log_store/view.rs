@@ -36,7 +36,7 @@ impl View {
             let (index, value) = row?;
             let index = index.value();
             if index != expected {
-                return Err(not_readable(expected, "it is not there"));
+                return Err(not_readable(expected, "it is missing"));
             }
             let entry = decode_entry(index, value.value());
             let entry = entry.map_err(|error| not_readable(index, &error.to_string()))?;
@@ -48,7 +48,7 @@ impl View {
             expected += 1;
         }
         if expected < range.end {
-            return Err(not_readable(expected, "it is not there"));
+            return Err(not_readable(expected, "it is missing"));
         }
         Ok(entries)
     }

@@ -14,7 +14,7 @@ use super::record::weight;
 
 /// An entry's index does not follow the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("index {index} does not follow, {next} does")]
+#[error("expected index {next}, found {index}")]
 pub(super) struct NotNext {
     index: u64,
     next: u64,

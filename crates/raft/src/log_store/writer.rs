@@ -216,7 +216,7 @@ impl Shared {
             window.facts.set(fact.clone());
             Some(Change::Fact(fact))
         })?;
-        told.await.unwrap_or_else(|_| Err(ended("it has ended")))
+        told.await.unwrap_or_else(|_| Err(ended("it is closed")))
     }
 
     /// Records the commit index. A later transaction writes it.
@@ -260,7 +260,7 @@ impl Shared {
                     queue.tell(&Ok(()));
                 }
                 Err(error) => {
-                    tracing::error!("the log takes no more: {error}");
+                    tracing::error!("the log accepts no more writes: {error}");
                     condition = Condition::Failed(error.to_string().into());
                     // Close the file first, since a waiter may reopen it immediately.
                     self.end(&error.to_string(), disk);
@@ -269,7 +269,7 @@ impl Shared {
                 }
             }
         }
-        self.end("the agent stops", disk);
+        self.end("the agent is shutting down", disk);
         self.condition.send_replace(condition);
     }
 
@@ -283,7 +283,7 @@ impl Shared {
             let error = match disk.write(&queue.changes, keep_from, remove_max) {
                 Ok(more) => {
                     if waited {
-                        tracing::info!("there is room again: the log goes on");
+                        tracing::info!("disk space is available again: the log accepts writes");
                         self.condition.send_replace(Condition::Open);
                     }
                     return Ok(more);
@@ -293,8 +293,8 @@ impl Shared {
             };
             if !waited {
                 tracing::error!(
-                    "{error}: this server stores no more writes until there is room; at least {} \
-                     MiB are to be free",
+                    "{error}: this server stores no more writes until disk space is freed; at least {} \
+                     MiB must be free",
                     room_for(queue) >> 20
                 );
                 self.condition.send_replace(Condition::Full);
@@ -479,5 +479,5 @@ fn invalid(text: String) -> io::Error {
 }
 
 fn ended(reason: &str) -> io::Error {
-    io::Error::other(format!("the log takes no more: {reason}"))
+    io::Error::other(format!("the log accepts no more writes: {reason}"))
 }

@@ -115,7 +115,7 @@ impl Asks for Ask {
 fn unexpected(response: &Response) -> String {
     match response {
         Response::Failed(text) => text.clone(),
-        _ => "the answer is one to another question".to_owned(),
+        _ => "the response does not match the request".to_owned(),
     }
 }
 

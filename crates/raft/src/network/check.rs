@@ -54,7 +54,7 @@ pub(super) fn check(
         (Purpose::Heartbeats, Request::Vote { request, .. }) => sender().vote(request),
         (Purpose::Heartbeats, Request::Transfer(request)) => sender().transfer(request),
         (Purpose::Snapshot, Request::SnapshotPart(octets)) if octets.0.len() > PART_OCTETS => {
-            Err(invalid("a part of a snapshot that is too long"))
+            Err(invalid("snapshot chunk is too large"))
         }
         (Purpose::Snapshot, Request::SnapshotEnd { vote, meta, .. }) => {
             sender().snapshot(vote, meta)
@@ -78,7 +78,7 @@ pub(super) fn validate_commands(commands: &[Proposal]) -> io::Result<Result<(), 
         match stored::decode(command) {
             Ok(_) => {}
             Err(newer @ StoredError::Newer { .. }) => return Ok(Err(newer.to_string())),
-            Err(error) => return Err(invalid(&format!("a command that is none: {error}"))),
+            Err(error) => return Err(invalid(&format!("invalid command: {error}"))),
         }
     }
     Ok(Ok(()))
@@ -93,7 +93,7 @@ struct Sender {
 impl Sender {
     fn append(&self, request: &AppendRequest) -> io::Result<()> {
         self.leads(&request.vote)?;
-        let text = "entries that do not follow each other";
+        let text = "entries are not contiguous";
         refuse_if(!split::is_in_order(request), text)?;
         let previous = request.prev_log_id.iter();
         let ids = previous.chain(request.entries.iter().map(|entry| &entry.log_id));
@@ -106,7 +106,7 @@ impl Sender {
                 // Accept a command that only a newer release understands. It stops this server with
                 // a clear error, and is applied after the upgrade.
                 EntryPayload::Normal(Proposal(command)) => stored::verify(command)
-                    .map_err(|error| invalid(&format!("an entry that is no command: {error}"))),
+                    .map_err(|error| invalid(&format!("invalid command in an entry: {error}"))),
                 EntryPayload::Membership(servers) => validate_servers(servers),
             })
     }
@@ -121,7 +121,7 @@ impl Sender {
     ) -> io::Result<()> {
         let mut last: Option<&LogId> = None;
         for id in ids {
-            let text = "an entry of an earlier leader than the one before it";
+            let text = "an entry has an earlier leader than the previous entry";
             refuse_if(last.is_some_and(|last| id.leader_id < last.leader_id), text)?;
             last = Some(id);
         }
@@ -131,11 +131,11 @@ impl Sender {
             } else {
                 commit.leader_id <= last.leader_id
             };
-            let text = "what is committed is in no log with these entries";
+            let text = "the commit index is inconsistent with the entries";
             refuse_if(!ordered, text)?;
         }
         for id in last.into_iter().chain(commit) {
-            let text = "an entry of a later leader than the one that sends it";
+            let text = "an entry has a later leader than its sender";
             refuse_if(id.leader_id > vote.leader_id, text)?;
             self.position(id)?;
         }
@@ -144,7 +144,7 @@ impl Sender {
 
     fn vote(&self, request: &VoteRequest) -> io::Result<()> {
         self.speaks_for_itself(&request.vote)?;
-        refuse_if(request.vote.committed, "a candidate that says it leads")?;
+        refuse_if(request.vote.committed, "a vote request claims leadership")?;
         let term = request.vote.leader_id.term;
         within("term", term, self.newest.term, CANDIDATE_TERMS_AHEAD_MAX)?;
         request.last_log_id.map_or(Ok(()), |id| self.position(&id))
@@ -167,7 +167,10 @@ impl Sender {
 
     fn leads(&self, vote: &Vote) -> io::Result<()> {
         self.speaks_for_itself(vote)?;
-        refuse_if(!vote.committed, "a candidate that acts as if it led")
+        refuse_if(
+            !vote.committed,
+            "a candidate sent a request that only a leader may send",
+        )
     }
 
     fn speaks_for_itself(&self, vote: &Vote) -> io::Result<()> {
@@ -196,7 +199,7 @@ impl Sender {
 /// Checks that a term or index from a peer is at most `ahead` beyond the local one.
 pub(super) fn within(what: &str, number: u64, newest: u64, ahead: u64) -> io::Result<()> {
     if number > newest.saturating_add(ahead).min(NUMBER_MAX) {
-        let text = format!("{what} {number}, which nobody gets to from {newest}");
+        let text = format!("{what} {number} is implausibly far ahead of {newest}");
         return Err(invalid(&text));
     }
     Ok(())
@@ -208,7 +211,7 @@ fn validate_servers(servers: &Membership<ServerId, Peer>) -> io::Result<()> {
     let sets = servers.get_joint_config();
     let is_valid =
         |set: &BTreeSet<_>| !set.is_empty() && set.iter().all(|id| servers.get_node(id).is_some());
-    let text = "servers of which nobody votes, or that are not known";
+    let text = "a membership has no voters, or unknown ones";
     refuse_if(sets.is_empty() || !sets.iter().all(is_valid), text)
 }
 

@@ -277,7 +277,7 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
     fn conclude(&mut self, answer: Result<Response, Failure>) -> AppendOutcome {
         self.over = true;
         let Some(sent) = self.in_flight.pop_front() else {
-            return Err(broken("an answer without a request"));
+            return Err(broken("a response without a request"));
         };
         self.octets -= sent.octets;
         match answer? {
@@ -288,13 +288,15 @@ impl<S: Stream<Item = AppendRequest> + Send + Unpin> Pipe<S> {
             Response::Append(AppendResponse::PartialSuccess(until)) => {
                 self.over = until != sent.last;
                 if until > sent.last {
-                    return Err(broken("more entries were taken than were sent"));
+                    return Err(broken(
+                        "the server acknowledged more entries than were sent",
+                    ));
                 }
                 Ok(Ok(until))
             }
             Response::Append(AppendResponse::Conflict) => match sent.previous {
                 Some(previous) => Ok(Err(StreamAppendError::Conflict(previous))),
-                None => Err(broken("a conflict where nothing comes before")),
+                None => Err(broken("a conflict for a request without a previous entry")),
             },
             Response::Append(AppendResponse::HigherVote(vote)) => {
                 Ok(Err(StreamAppendError::HigherVote(vote)))
@@ -315,5 +317,5 @@ async fn first(in_flight: &mut VecDeque<SentAppend>) -> Result<Response, Failure
 }
 
 fn slow() -> Failure {
-    broken("the server is there, but does not answer")
+    broken("the server is connected, but did not respond in time")
 }

@@ -221,9 +221,9 @@ impl Connection {
             return Ok(());
         }
         let text = if self.asked {
-            format!("nothing was asked within {IDLE_TIMEOUT:?}")
+            format!("no request within {IDLE_TIMEOUT:?}")
         } else {
-            format!("a first message, and nothing asked within {FIRST_TIMEOUT:?}")
+            format!("no request followed the handshake within {FIRST_TIMEOUT:?}")
         };
         Err(io::Error::new(io::ErrorKind::TimedOut, text))
     }

@@ -31,19 +31,19 @@ figures! {
     /// Metrics for connections and requests between servers.
     pub(super) struct Counts {
         pub(super) dials_failed: Counter = "raft_dials_failed",
-            "Connections to servers that did not come about";
+            "Failed attempts to connect to servers";
         pub(super) violations: Counter = "raft_violations",
-            "Connections of servers closed because a message made no sense";
+            "Connections with servers closed because of an invalid message";
         refused: Counter[reason] = "raft_hellos_refused",
-            "Connections of servers closed before anything was answered, by reason";
+            "Connections from servers closed before any request was served, by reason";
         open: Gauge[purpose] = "raft_connections",
             "Open connections with servers, both directions, by purpose";
         sent: Counter[kind] = "raft_requests_sent", "Requests to servers, by kind";
         octets_sent: Counter[kind] = "raft_requests_sent_octets",
             "Octets of requests to servers, by kind";
-        received: Counter[kind] = "raft_requests_received", "Requests of servers, by kind";
+        received: Counter[kind] = "raft_requests_received", "Requests from servers, by kind";
         octets_received: Counter[kind] = "raft_requests_received_octets",
-            "Octets of requests of servers, by kind";
+            "Octets of requests from servers, by kind";
     }
 }
 

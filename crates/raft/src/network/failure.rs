@@ -14,7 +14,7 @@ pub(super) fn unreachable(error: impl std::fmt::Display) -> Failure {
 pub(super) fn unexpected(response: &Response) -> Failure {
     match response {
         Response::Failed(text) => unreachable(text),
-        _ => broken("the answer is one to another question"),
+        _ => broken("the response does not match the request"),
     }
 }
 

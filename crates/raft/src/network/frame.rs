@@ -128,7 +128,12 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if more == 0 {
             return Ok(());
         }
-        let full = || io::Error::new(io::ErrorKind::QuotaExceeded, "too many octets of strangers");
+        let full = || {
+            io::Error::new(
+                io::ErrorKind::QuotaExceeded,
+                "too many buffered bytes from peers outside the cluster",
+            )
+        };
         let more = share.try_hold(more).ok_or_else(full)?;
         match &mut self.held {
             Some(held) => held.merge(more),

@@ -80,7 +80,8 @@ impl Answer {
     /// # Errors
     /// [`AskError::Unknown`].
     pub(super) async fn wait(&mut self) -> Result<Response, AskError> {
-        let broke = |_| AskError::Unknown("the connection broke before the answer".to_owned());
+        let broke =
+            |_| AskError::Unknown("the connection broke before the response arrived".to_owned());
         (&mut self.0).await.map_err(broke)
     }
 }
@@ -220,7 +221,7 @@ impl Shared {
                     }
                     match now.saturating_duration_since(heard) {
                         silent if silent >= silence => {
-                            let text = format!("nothing came for {silent:?}");
+                            let text = format!("no response for {silent:?}");
                             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
                         }
                         silent if silent >= silence / 3 => ping(pings),

@@ -280,7 +280,7 @@ pub(super) fn read<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     match postcard::take_from_bytes(frame) {
         Ok((message, [])) => Ok(message),
         Ok((_, rest)) => Err(invalid(&format!("{} octets follow a message", rest.len()))),
-        Err(error) => Err(invalid(&format!("no message: {error}"))),
+        Err(error) => Err(invalid(&format!("invalid message: {error}"))),
     }
 }
 
@@ -312,7 +312,7 @@ pub(super) enum First<T> {
 /// The frame is not a valid handshake.
 pub(super) fn read_first<T: DeserializeOwned>(frame: &[u8]) -> io::Result<First<T>> {
     let Some((version, rest)) = frame.split_first_chunk() else {
-        return Err(invalid("a first message without a version"));
+        return Err(invalid("a handshake without a version"));
     };
     match u16::from_be_bytes(*version) {
         VERSION => read(rest).map(First::Known),

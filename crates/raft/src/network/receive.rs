@@ -55,7 +55,7 @@ impl Receiver {
             };
             let body = received.unwrap_or_else(|text| {
                 if partial.take().is_some() {
-                    tracing::warn!("the snapshot of the leader cannot be received: {text}");
+                    tracing::warn!("cannot receive the leader's snapshot: {text}");
                 }
                 Response::Failed(text.to_string())
             });
@@ -75,7 +75,7 @@ impl Receiver {
             if let Ok(next) = timeout(PART_TIMEOUT, requests.recv()).await {
                 return next;
             }
-            tracing::warn!("no more of the leader's snapshot came in {PART_TIMEOUT:?}");
+            tracing::warn!("the leader's snapshot stalled for {PART_TIMEOUT:?}");
             *partial = None;
         }
         requests.recv().await

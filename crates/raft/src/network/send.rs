@@ -65,7 +65,8 @@ pub(super) async fn send_over(
         checksum,
     };
     let installed = timeout(INSTALL_TIMEOUT, link.call(&end)).await;
-    let installed = installed.map_err(|_| broken("the snapshot is not installed in time"))?;
+    let installed =
+        installed.map_err(|_| broken("timed out waiting for the snapshot to be installed"))?;
     match installed.map_err(broken)? {
         Response::SnapshotEnd(response) => Ok(response),
         other => Err(unexpected(&other).into()),
@@ -74,7 +75,8 @@ pub(super) async fn send_over(
 
 async fn kept(mut part: Answer) -> Result<(), Failure> {
     let answer = timeout(PART_TIMEOUT, part.wait()).await;
-    let answer = answer.map_err(|_| broken("a part of the snapshot is not kept in time"))?;
+    let answer =
+        answer.map_err(|_| broken("timed out waiting for a snapshot chunk to be stored"))?;
     match answer.map_err(broken)? {
         Response::SnapshotPart => Ok(()),
         other => Err(unexpected(&other).into()),

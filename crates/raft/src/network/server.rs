@@ -164,7 +164,7 @@ impl Server {
                 ErrorKind::QuotaExceeded => self.counts.refused(Refusal::Crowded),
                 _ => {}
             }
-            tracing::debug!("the connection of the server at {peer} ended: {error}");
+            tracing::debug!("the connection from the server at {peer} ended: {error}");
         }
     }
 
@@ -229,9 +229,9 @@ impl Server {
         }
         // During bootstrap, a server can call before it has the cluster id. It retries by itself.
         if !text.ends_with(NO_CLUSTER_YET) && told.insert(peer.ip()) {
-            tracing::warn!("refused a connection for Raft of {peer}: {text}");
+            tracing::warn!("rejected a Raft connection from {peer}: {text}");
         } else {
-            tracing::debug!("refused a connection for Raft of {peer}: {text}");
+            tracing::debug!("rejected a Raft connection from {peer}: {text}");
         }
     }
 }
@@ -261,13 +261,13 @@ fn message_octets_max(purpose: Purpose) -> usize {
 async fn read_hello(reading: &mut LinkReader) -> Result<First<Hello>, Rejection> {
     let frame = match timeout(HELLO_TIMEOUT, reading.next()).await {
         Ok(Ok(Some(frame))) => frame,
-        Ok(Ok(None)) => return Err(gone("it went away before it said who it is")),
+        Ok(Ok(None)) => return Err(gone("the peer disconnected before the handshake")),
         Ok(Err(error)) if error.kind() == ErrorKind::InvalidData => {
             return Err(Rejection(Refusal::Garbage, error.to_string()));
         }
         Ok(Err(error)) => return Err(gone(error)),
         Err(_) => {
-            let text = format!("it did not say who it is within {HELLO_TIMEOUT:?}");
+            let text = format!("no handshake within {HELLO_TIMEOUT:?}");
             return Err(Rejection(Refusal::Silent, text));
         }
     };
@@ -279,7 +279,7 @@ async fn welcome(writing: &mut LinkWriter, welcome: &Welcome) -> Result<(), Reje
     let octets = message::put_first(VERSION, welcome).map_err(gone)?;
     match timeout(HELLO_TIMEOUT, write_now(writing, &octets)).await {
         Ok(written) => written.map_err(gone),
-        Err(_) => Err(gone("it does not take the answer")),
+        Err(_) => Err(gone("timed out writing the handshake response")),
     }
 }
 

@@ -93,7 +93,7 @@ impl Dialler {
             }) => (introduction, initialized, proof),
             other => {
                 let refused = accepted(&other, &greeted.hello).err();
-                let text = refused.unwrap_or_else(|| "no answer to that question".to_owned());
+                let text = refused.unwrap_or_else(|| "the response has no identity".to_owned());
                 return Err(failed(address, text));
             }
         };
@@ -135,12 +135,19 @@ impl Dialler {
         let exchange = async {
             write_now(&mut writing, &message::put_first(VERSION, &hello)?).await?;
             let frame = reading.next().await?;
-            let frame = frame.ok_or_else(|| message::invalid("it hung up without an answer"))?;
+            let frame = frame.ok_or_else(|| {
+                message::invalid("the server closed the connection during the handshake")
+            })?;
             message::read_first::<Welcome>(&frame)
         };
         let first = timeout(WELCOME_TIMEOUT, exchange).await;
         let welcome = first
-            .map_err(|_| failed(address, format!("no answer within {WELCOME_TIMEOUT:?}")))?
+            .map_err(|_| {
+                failed(
+                    address,
+                    format!("no handshake response within {WELCOME_TIMEOUT:?}"),
+                )
+            })?
             .map_err(|error| failed(address, error))?;
         Ok(GreetedConnection {
             reading,
@@ -171,7 +178,7 @@ fn accepted(first: &First<Welcome>, hello: &Hello) -> Result<bool, String> {
             _ => Ok(*initialized),
         },
         First::Known(Welcome::Identity { .. }) => {
-            Err("it answers a question that was not asked".to_owned())
+            Err("the server sent an identity that was not requested".to_owned())
         }
     }
 }
@@ -237,7 +244,7 @@ impl Target {
                 }
             }
         };
-        let stopped = || AskError::NotSent("this server stops".to_owned());
+        let stopped = || AskError::NotSent("this server is shutting down".to_owned());
         let dialled = dialling.wait_for(Option::is_some).await;
         let dialled = dialled.map_err(|_| stopped())?.clone();
         dialled.ok_or_else(stopped)?

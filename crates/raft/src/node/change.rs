@@ -28,11 +28,11 @@ impl Node {
         let _held = held.map_err(|_| ChangeError::UnderWay)?;
         let library = &self.core.library;
         if library.is_initialized().await.map_err(failed)? {
-            let what = "this server has a log already: it is a part of a cluster";
+            let what = "this server already has a log, so it belongs to a cluster";
             return Err(failed(what));
         }
         if !servers.contains_key(&self.core.id) {
-            let what = "this server is not among those that are to found the cluster";
+            let what = "this server is not among the servers that bootstrap the cluster";
             return Err(failed(what));
         }
         if servers.len() > SERVERS_MAX {
@@ -51,7 +51,7 @@ impl Node {
             let leads = status.wait_for(|status| status.leads());
             let leads = timeout(CHANGE, leads).await;
             leads
-                .map_err(|_| failed("this server does not lead yet"))?
+                .map_err(|_| failed("this server is not the leader yet"))?
                 .map_err(failed)?;
         }
         Ok(())
@@ -76,7 +76,7 @@ impl Node {
         work: impl Future<Output = Result<T, ChangeError>> + Send + 'static,
     ) -> Result<T, ChangeError> {
         let done = self.on_thread(work).await;
-        done.unwrap_or_else(|| Err(failed("this server stops")))
+        done.unwrap_or_else(|| Err(failed("this server is shutting down")))
     }
 
     /// Runs `work` on openraft's thread, using its clock. Returns `None` if that thread has exited.

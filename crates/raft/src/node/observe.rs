@@ -30,12 +30,12 @@ pub(super) fn start(core: &Core, told: ApplyProgress, metrics: &Metrics) {
     let log = core.log.clone();
     metrics.show(
         "raft_log_full",
-        "1 while the log waits for room on the disk, else 0",
+        "1 while the log waits for disk space, else 0",
         move || f64::from(u8::from(*log.borrow() == Condition::Full)),
     );
     let leader_changes = metrics.register(
         "raft_leader_changes",
-        "How often another server has come to lead",
+        "Changes of leader",
         Counter::default(),
     );
     let mut observer = Observer {
@@ -78,23 +78,23 @@ async fn bound_log(core: Core, told: ApplyProgress) {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "figures to be shown")]
+#[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
 fn show(status: &watch::Sender<Arc<Status>>, metrics: &Metrics) {
     let show = |name, help, read: fn(&Status) -> u64| {
         let status = status.subscribe();
         metrics.show(name, help, move || read(&status.borrow()) as f64);
     };
-    let help = "Term that this server is in";
+    let help = "Current Raft term";
     show("raft_term", help, |status| status.term);
-    let help = "Newest position in the log";
+    let help = "Index of the last log entry";
     show("raft_last_log_index", help, |status| status.last_log.0);
-    let help = "Position up to which the log is committed";
+    let help = "Index of the last committed entry";
     show("raft_commit_index", help, |status| status.committed.0);
-    let help = "Position up to which the log is applied";
+    let help = "Index of the last applied entry";
     show("raft_applied_index", help, |status| status.applied.0);
-    let help = "1 while this server leads, else 0";
+    let help = "1 while this server is the leader, else 0";
     show("raft_is_leader", help, |status| u64::from(status.leads()));
-    let help = "1 once Raft has stopped here: no more writes, answers from memory";
+    let help = "1 once Raft has stopped here: writes fail, reads are served from memory";
     show("raft_stopped", help, |status| {
         u64::from(status.role == Role::Stopped)
     });
@@ -146,8 +146,8 @@ impl Observer {
         };
         if cause != Fatal::Stopped {
             tracing::error!(
-                "Raft has stopped: {cause}; this server answers from memory, and takes part again \
-                 once it is started anew"
+                "Raft has stopped: {cause}; this server answers from memory, and rejoins the cluster \
+                 after a restart"
             );
         }
     }

@@ -67,7 +67,7 @@ impl Core {
                 match timeout(limit, asked).await {
                     Ok(Ok(answer)) => answer,
                     Ok(Err(error)) => {
-                        tracing::debug!("the leader was not asked: {error}");
+                        tracing::debug!("cannot get a read index from the leader: {error}");
                         Err(FreshError::NoLeader)
                     }
                     Err(_) => Err(FreshError::NotReady),

@@ -76,7 +76,7 @@ pub(crate) async fn start(
             runtime.shutdown_timeout(END);
         })
         .map_err(StartError::Thread)?;
-    let gone = |_| StartError::Log("the log was not opened: the agent stops".to_owned());
+    let gone = |_| StartError::Log("the log was not opened: the agent is shutting down".to_owned());
     started.await.map_err(gone)?
 }
 
@@ -99,7 +99,7 @@ async fn run(
         () = running.cancelled() => {}
     }
     if tokio::time::timeout(END, library.shutdown()).await.is_err() {
-        tracing::warn!("Raft has not ended in {END:?}");
+        tracing::warn!("Raft did not shut down within {END:?}");
     }
     log.end();
 }
@@ -136,7 +136,7 @@ async fn open(
     if let Some(last) = last {
         let wait = library.wait(Some(TELL));
         let told = |metrics: &RaftMetrics<Types>| metrics.last_log_index >= Some(last.index);
-        let told = wait.metrics(told, "what was kept is told");
+        let told = wait.metrics(told, "the stored log is reported");
         told.await.map_err(log_error)?;
     }
     let timers = Timers::new(config.multiplier);

@@ -77,7 +77,7 @@ async fn own(log: &LogStore, config: &Config) -> Result<(), StartError> {
     match log.owner() {
         Some(owner) if owner != config.id => Err(StartError::Log(format!(
             "the log in {} is that of server {owner}, and this one is {}: start it with its id \
-             (node-id), or move the directory away: it then begins anew",
+             (node-id), or move the directory away: the server then starts empty",
             directory(config).display(),
             config.id,
         ))),

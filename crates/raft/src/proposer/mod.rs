@@ -176,10 +176,10 @@ pub(super) fn start(bounds: &Bounds, core: Core, metrics: &Metrics) -> (Proposer
 }
 
 /// Registers the queue length gauge. It holds only a weak sender, so that the queue can close.
-#[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+#[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
 fn show_queue(queue: &mpsc::Sender<QueuedCommand>, metrics: &Metrics) {
     let queue = queue.downgrade();
-    metrics.show("raft_queue_length", "Commands that wait", move || {
+    metrics.show("raft_queue_length", "Queued commands", move || {
         let queue = queue.upgrade();
         queue.map_or(0, |queue| queue.max_capacity() - queue.capacity()) as f64
     });
@@ -191,7 +191,7 @@ impl Counts {
         Self {
             refused: register(
                 "raft_commands_refused",
-                "Commands refused because too many wait",
+                "Commands rejected because too many were queued",
             ),
             late: register("raft_commands_late", "Commands not applied in time"),
         }

@@ -20,13 +20,13 @@ const BODY_OCTETS_MAX: u32 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HeaderError {
     /// The file is truncated or cannot be read.
-    #[error("head of the snapshot cannot be read: {0}")]
+    #[error("cannot read the snapshot header: {0}")]
     Read(#[from] io::Error),
     /// The file is from a newer release, or is not a snapshot.
     #[error("format {0} of a snapshot is unknown, this release reads format {FORMAT}")]
     Format(u16),
     /// The header is corrupt.
-    #[error("head of the snapshot is damaged: {0}")]
+    #[error("the snapshot header is damaged: {0}")]
     Damaged(&'static str),
 }
 
@@ -54,7 +54,7 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     input.read_exact(&mut start)?;
     let mut fields = Fields(&start);
     if fields.take::<8>()? != MAGIC {
-        return Err(HeaderError::Damaged("it does not begin as one"));
+        return Err(HeaderError::Damaged("wrong magic number"));
     }
     let format = fields.u16()?;
     if format != FORMAT {
@@ -62,12 +62,12 @@ pub(crate) fn read(input: &mut impl Read) -> Result<SnapshotMeta, HeaderError> {
     }
     let length = u32::from_le_bytes(fields.take()?);
     if length > BODY_OCTETS_MAX {
-        return Err(HeaderError::Damaged("it is longer than any"));
+        return Err(HeaderError::Damaged("its length exceeds the limit"));
     }
     let mut body = Vec::new();
     let read = input.take(u64::from(length)).read_to_end(&mut body)?;
     if read as u64 != u64::from(length) {
-        return Err(HeaderError::Damaged("it is cut"));
+        return Err(HeaderError::Damaged("it is truncated"));
     }
     let mut checksum = [0; 4];
     input.read_exact(&mut checksum)?;
@@ -127,7 +127,7 @@ impl Fields<'_> {
         let (taken, rest) = self
             .0
             .split_first_chunk::<N>()
-            .ok_or(HeaderError::Damaged("a field is cut"))?;
+            .ok_or(HeaderError::Damaged("a field is truncated"))?;
         self.0 = rest;
         Ok(*taken)
     }
@@ -145,9 +145,9 @@ impl Fields<'_> {
         let (text, rest) = self
             .0
             .split_at_checked(length)
-            .ok_or(HeaderError::Damaged("a text is cut"))?;
+            .ok_or(HeaderError::Damaged("a string is truncated"))?;
         self.0 = rest;
-        std::str::from_utf8(text).map_err(|_| HeaderError::Damaged("a text is none"))
+        std::str::from_utf8(text).map_err(|_| HeaderError::Damaged("a string is not valid UTF-8"))
     }
 
     fn log_id(&mut self) -> Result<Option<LogId>, HeaderError> {
@@ -178,14 +178,14 @@ impl Fields<'_> {
             let id = self.server()?;
             let name = self.text()?.to_owned();
             let address = self.text()?.parse();
-            let address = address.map_err(|_| HeaderError::Damaged("an address is none"))?;
+            let address = address.map_err(|_| HeaderError::Damaged("an address is invalid"))?;
             peers.insert(id, Peer { name, address });
         }
         if configs.is_empty() && peers.is_empty() {
             return Ok(StoredMembership::new(log_id, Membership::default()));
         }
         let membership = Membership::new(configs, peers)
-            .map_err(|_| HeaderError::Damaged("a server with a vote is not known"))?;
+            .map_err(|_| HeaderError::Damaged("a voter has no address"))?;
         Ok(StoredMembership::new(log_id, membership))
     }
 }

@@ -197,7 +197,7 @@ impl PartialSnapshot {
                 partial.file.sync_all()?;
                 let path = partial.path.take();
                 Image::Disk(Arc::new(
-                    path.expect("a file has its name until it is whole"),
+                    path.expect("the path is set until the file is finished"),
                 ))
             }
         })
@@ -228,7 +228,7 @@ pub(super) fn write(meta: &SnapshotMeta, state: &State, out: PartialSnapshot) ->
 /// Removes an unneeded file. If that fails, it is removed at the next start.
 fn remove(path: &Path) {
     if let Err(error) = std::fs::remove_file(path) {
-        tracing::debug!("{} stays for now: {error}", path.display());
+        tracing::debug!("cannot remove {}: {error}", path.display());
     }
 }
 

@@ -70,10 +70,10 @@ impl ApplyProgress {
     pub(super) fn new(metrics: &Metrics) -> Self {
         let snapshot_octets = Arc::<AtomicU64>::default();
         let shown = Arc::clone(&snapshot_octets);
-        #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+        #[expect(clippy::cast_precision_loss, reason = "metrics are floats")]
         metrics.show(
             "raft_snapshot_octets",
-            "Length of the newest snapshot that was made here",
+            "Size of the latest snapshot taken by this server",
             move || shown.load(Ordering::Relaxed) as f64,
         );
         Self {
@@ -82,7 +82,7 @@ impl ApplyProgress {
             volume: Arc::default(),
             snapshot_seconds: metrics.register(
                 "raft_snapshot_seconds",
-                "Time to make one snapshot",
+                "Time to take one snapshot",
                 Histogram::new(exponential_buckets(0.001, 4.0, 10)),
             ),
             snapshot_octets,
@@ -278,7 +278,7 @@ impl RaftSnapshotBuilder<Types> for Builder {
     type SnapshotData = Image;
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Image>> {
-        let stopped = || io::Error::other("the thread that applies has ended");
+        let stopped = || io::Error::other("the apply thread has exited");
         let state = self.state.take().ok_or_else(stopped)?;
         let (meta, kept, told) = (self.meta.clone(), self.kept.clone(), self.told.clone());
         // Slightly inexact: the few bytes applied since the state was captured count as covered.

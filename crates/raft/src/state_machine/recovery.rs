@@ -77,14 +77,14 @@ async fn read(
         let entries = log.limited_get_log_entries(next, end).await?;
         if entries.first().map(|entry| entry.log_id.index) != Some(next) {
             return Err(io::Error::other(format!(
-                "entry {next} of the log is not there"
+                "entry {next} of the log is missing"
             )));
         }
         next += entries.len() as u64;
         let portion = entries.into_iter().map(|entry| position.step(entry));
         let portion = portion.filter_map(Result::transpose);
         let portion = portion.collect::<io::Result<Portion>>()?;
-        let gone = |_| io::Error::other("nobody applies what is read");
+        let gone = |_| io::Error::other("the thread that applies the log has exited");
         portions.send(portion).await.map_err(gone)?;
     }
     Ok(())
@@ -130,7 +130,7 @@ fn apply(writer: Writer, state: State, mut queue: mpsc::Receiver<Portion>) -> io
     tracing::debug!("the log was applied in {:?}", start.elapsed());
     let start = clock::monotonic();
     let writer = recovery.finish();
-    tracing::debug!("the catalog was shown in {:?}", start.elapsed());
+    tracing::debug!("the catalog was published in {:?}", start.elapsed());
     Ok(writer)
 }
 

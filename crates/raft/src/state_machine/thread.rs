@@ -38,7 +38,7 @@ pub(super) struct ApplyThread {
 }
 
 fn ended<E>(_: E) -> io::Error {
-    io::Error::other("the thread that applies has ended")
+    io::Error::other("the apply thread has exited")
 }
 
 impl ApplyThread {

@@ -56,5 +56,8 @@ async fn a_few_long_entries_do_not_make_the_log_long() {
         );
         written += 1;
     }
-    assert!(3 * written > 64, "what may stay is kept: {written}");
+    assert!(
+        3 * written > 64,
+        "the trailing 64 MiB are retained: {written}"
+    );
 }

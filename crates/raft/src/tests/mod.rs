@@ -53,7 +53,7 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
         }
     };
     let held = tokio::time::timeout(LONG, holds).await;
-    assert!(held.is_ok(), "it never came to this: {what}");
+    assert!(held.is_ok(), "timed out waiting until: {what}");
 }
 
 fn command(node: &str) -> Command {

@@ -99,12 +99,12 @@ pub enum CallError {
 figures! {
     /// Metrics for outbound calls, shared by all of an agent's pools.
     struct Counts {
-        muxes: Gauge = "rpc_client_sessions", "Sessions with servers that are kept for calls";
+        muxes: Gauge = "rpc_client_sessions", "Pooled sessions with servers";
         dials_failed: Counter = "rpc_client_dials_failed",
             "Connections to servers that could not be opened";
         calls: Counter = "rpc_client_calls", "Calls to servers";
         failures: Counter[kind] = "rpc_client_calls_failed",
-            "Calls to servers without a result, by kind";
+            "Failed calls to servers, by kind";
     }
 }
 

@@ -110,7 +110,7 @@ impl Mux {
         let answered = answer(incoming, &request, body, octets_max).await;
         let (header, result) = answered.map_err(|error| CallError::Broken(told(error)))?;
         if header.sequence != request.sequence {
-            let text = "the answer is for another call";
+            let text = "the response has the wrong sequence number";
             let other = io::Error::new(io::ErrorKind::InvalidData, text);
             return Err(CallError::Broken(other));
         }

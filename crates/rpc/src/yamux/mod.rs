@@ -82,7 +82,7 @@ pub enum MuxEnd {
     #[error("protocol error: {0}")]
     Protocol(&'static str),
     /// The peer stopped responding.
-    #[error("no answer from the peer within {0:?}")]
+    #[error("no response from the peer within {0:?}")]
     Silent(Duration),
     /// The connection failed.
     #[error(transparent)]

@@ -12,7 +12,7 @@ pub enum SnapshotError {
     #[error("cannot read the snapshot: {0}")]
     Read(#[source] io::Error),
     /// The input is not a snapshot.
-    #[error("this is no snapshot of the catalog")]
+    #[error("this is not a snapshot of the catalog")]
     Foreign,
     /// The input ends early.
     #[error("the snapshot is cut off after {octets} octets")]
@@ -52,7 +52,7 @@ impl From<Broken> for SnapshotError {
 }
 
 /// The message for a snapshot whose entries do not match its end section.
-pub(crate) const SHORT: &str = "it does not hold what its end says";
+pub(crate) const SHORT: &str = "its entries do not match the counts at its end";
 
 /// Failure to read an entry.
 #[derive(derive_more::From)]

@@ -140,7 +140,7 @@ impl State {
     pub fn digest(&self) -> u64 {
         let state = first_sections::comparable(self);
         let mut digest = Digest(Digest::OFFSET_BASIS);
-        write(&state, &mut digest).expect("counting octets together does not fail");
+        write(&state, &mut digest).expect("writing to a hasher cannot fail");
         digest.0
     }
 }

@@ -345,7 +345,7 @@ impl Stored for u64 {
                 return Ok(number);
             }
         }
-        Err(from.malformed("a number is not in its shortest form, or is too great"))
+        Err(from.malformed("a varint is not in its shortest form, or is too large"))
     }
 }
 
@@ -408,7 +408,7 @@ impl Stored for bool {
         match from.array()? {
             [0] => Ok(false),
             [1] => Ok(true),
-            _ => Err(from.malformed("neither yes nor no")),
+            _ => Err(from.malformed("a boolean is neither 0 nor 1")),
         }
     }
 }
@@ -422,7 +422,7 @@ impl Stored for Duration {
         let (seconds, nanos) = (u64::take(from)?, u64::take(from)?);
         match u32::try_from(nanos) {
             Ok(nanos @ ..1_000_000_000) => Ok(Self::new(seconds, nanos)),
-            _ => Err(from.malformed("a second has fewer nanoseconds")),
+            _ => Err(from.malformed("the nanoseconds of a duration are out of range")),
         }
     }
 }

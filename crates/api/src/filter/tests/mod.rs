@@ -107,7 +107,7 @@ fn assert_each(cases: &[(&str, bool)]) {
 
 fn error(text: &str) -> String {
     match Filter::parse(text, RowKind::Health) {
-        Ok(_) => panic!("{text} is a filter"),
+        Ok(_) => panic!("{text} should not parse"),
         Err(error) => error.to_string(),
     }
 }
@@ -212,7 +212,7 @@ mod grammar {
         (
             "Service.Port == 080",
             "1:20 (19)",
-            "a number does not begin with 0; put other values in quotes",
+            "a number cannot have a leading zero; put other values in quotes",
         ),
         (
             "Node. == a",
@@ -238,17 +238,17 @@ mod grammar {
         (
             r#"Node.Node == "\d""#,
             "1:15 (14)",
-            "a backslash begins an escape here: double it, or use backticks",
+            "unknown escape sequence: double the backslash, or use backticks",
         ),
         (
             r#"Node.Node == "\ud800""#,
             "1:15 (14)",
-            "the escape is no character",
+            "the escape is not a valid character",
         ),
         (
             r#"Node.Node == "\xff""#,
             "1:15 (14)",
-            "the escape is no character",
+            "the escape is not a valid character",
         ),
         (
             r#""a" contains Tags"#,

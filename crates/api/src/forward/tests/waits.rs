@@ -109,7 +109,7 @@ async fn the_next_server_is_asked_to_wait_for_what_is_left() {
     let mut reading = pin!(remote.read(&context, "Health.ServiceNodes", &request));
     let mut waits = first.waits.clone();
     tokio::select! {
-        answer = &mut reading => panic!("nobody has answered {answer:?}"),
+        answer = &mut reading => panic!("unexpected response: {answer:?}"),
         asked = waits.wait_for(|waits| waits.len() == 1) => drop(asked.unwrap()),
     }
     tokio::time::pause();

@@ -156,7 +156,7 @@ fn sentence(entry: &Entry) -> String {
         (Kind::Status, _, "") => format!("{subject}: {from} check {check} was removed"),
         (Kind::Status, ..) => format!("{subject}: check {check} turned {to}"),
         (Kind::Registration, "", _) => format!("{subject} was registered"),
-        (Kind::Registration, ..) => format!("{subject} was registered differently"),
+        (Kind::Registration, ..) => format!("{subject} was re-registered with changes"),
         (Kind::Deregistration, ..) => format!("{subject} was deregistered"),
         (Kind::Membership, "", word::ALIVE) => format!("{subject} joined"),
         (Kind::Membership, _, word::ALIVE) => format!("{subject} is back"),

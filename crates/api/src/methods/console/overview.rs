@@ -212,7 +212,7 @@ impl<'a> Overview<'a> {
         let headline = if here < expected {
             format!("No cluster yet: waiting for {expected} servers, {here} here")
         } else {
-            "No cluster yet: the log of the server says what it waits for".to_owned()
+            "No cluster yet: see the server's log for what it is waiting for".to_owned()
         };
         Self {
             headline,
@@ -270,13 +270,13 @@ impl<'a> Overview<'a> {
             warning(format!("{} degraded", several_are(degraded, "service")))
         } else if self.cause_count > 0 {
             warning(format!(
-                "{} not well",
+                "{} unhealthy",
                 several_are(self.cause_count, "node")
             ))
         } else if self.is_empty {
             (Status::Passing, "Nothing is registered yet".to_owned())
         } else {
-            (Status::Passing, format!("All {all} services are well"))
+            (Status::Passing, format!("All {all} services are healthy"))
         }
     }
 

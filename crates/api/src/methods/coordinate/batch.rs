@@ -52,7 +52,7 @@ impl Api {
         show_waiting(&waiting, metrics);
         let failures: Counter = metrics.register(
             "directory_coordinates_failures",
-            "Writes of coordinates that failed and were repeated",
+            "Coordinate writes that failed and were retried",
             Counter::default(),
         );
 
@@ -99,11 +99,11 @@ impl Api {
                 Ok(()) => (told, reported, skips) = (false, Some(coordinate), 0),
                 // Having no known server is not a coordinate problem, so do not warn.
                 Err(error @ MethodError::NoServers) => {
-                    tracing::debug!("the coordinate of this node was not taken: {error}");
+                    tracing::debug!("failed to update this node's coordinate: {error}");
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut told, true) {
-                        tracing::warn!("the coordinate of this node was not taken: {error}");
+                        tracing::warn!("failed to update this node's coordinate: {error}");
                     }
                 }
             }
@@ -119,10 +119,10 @@ fn interval(members: usize) -> Duration {
 }
 
 /// Registers a gauge of the pending coordinates. It holds only a weak reference.
-#[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+#[expect(clippy::cast_precision_loss, reason = "a metric value")]
 fn show_waiting(waiting: &Arc<PendingLocations>, metrics: &Metrics) {
     let waiting = Arc::downgrade(waiting);
-    let help = "Nodes whose coordinates wait to be written";
+    let help = "Nodes with a coordinate waiting to be written";
     metrics.show("directory_coordinates_waiting", help, move || {
         waiting.upgrade().map_or(0, |waiting| waiting.len()) as f64
     });
@@ -194,7 +194,7 @@ impl PendingLocations {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeName, Coordinate>> {
-        self.newest.lock().expect("no holder of this lock panics")
+        self.newest.lock().expect("the lock is not poisoned")
     }
 }
 

@@ -63,7 +63,7 @@ pub(super) async fn ask_others(
             Ok(None) => {
                 (empty.datacenter, empty.peer) = (datacenter.to_string().into(), Text::default());
             }
-            Err(error) => tracing::debug!("a prepared query passes over {datacenter}: {error}"),
+            Err(error) => tracing::debug!("prepared query failover skips {datacenter}: {error}"),
         }
     }
     Ok(with_header(&encode(&empty), &QueryMeta::from(meta))?)

@@ -38,7 +38,7 @@ pub(super) struct Patterns(Mutex<HashMap<String, Pattern>>);
 
 impl Patterns {
     fn compile(&self, expression: &str) -> Result<Pattern, TemplateError> {
-        let kept = || self.0.lock().expect("no holder panics");
+        let kept = || self.0.lock().expect("the lock is not poisoned");
         if let Some(pattern) = kept().get(expression) {
             return Ok(pattern.clone());
         }

@@ -81,7 +81,7 @@ impl Write for Register {
         {
             tracing::warn!(
                 service = %service.name,
-                "what a service says of a mesh (Kind, Proxy, Connect) is kept, but has no effect"
+                "service mesh fields (Kind, Proxy, Connect) are stored, but have no effect"
             );
         }
         operations.push(Operation::Register(registration));
@@ -244,7 +244,7 @@ fn warn_of_names(registration: &Registration, known: &Catalog) {
     if known.node(node).is_none() && !node.as_str().split('.').all(is_dns_label) {
         tracing::warn!(
             %node,
-            "node name is hard to ask for over DNS: use a-z, 0-9, - and ."
+            "node name is hard to look up over DNS: use a-z, 0-9, - and ."
         );
     }
     if let Some(service) = &registration.service
@@ -262,7 +262,7 @@ fn warn_of_names(registration: &Registration, known: &Catalog) {
     {
         tracing::warn!(
             service = %service.name,
-            "service name is hard to ask for over DNS: use a-z, 0-9 and -"
+            "service name is hard to look up over DNS: use a-z, 0-9 and -"
         );
     }
 }

@@ -107,7 +107,7 @@ fn admit(session: &Session, state: &State, limits: Limits) -> Result<(), MethodE
     }
     if session.lock_delay > LOCK_DELAY_USUAL_MAX {
         let delay = duration::format(session.lock_delay);
-        tracing::warn!(%node, "a session has a lock-delay of {delay}: its keys stay unlockable for so long after its end");
+        tracing::warn!(%node, "a session has a lock-delay of {delay}: its keys cannot be locked for that long after it is invalidated");
     }
     Ok(())
 }

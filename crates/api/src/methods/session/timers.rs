@@ -57,7 +57,7 @@ pub(super) fn of_delay(row: &Row<Duration>) -> Timer {
 /// Runs `work` on the timers of the current term. For use on the leader.
 pub(super) fn with<T>(server: &Server, work: impl FnOnce(&mut Timers) -> T) -> T {
     let timers = server.unreplicated::<Mutex<Timers>>();
-    let mut timers: MutexGuard<'_, Timers> = timers.lock().expect("no holder panics");
+    let mut timers: MutexGuard<'_, Timers> = timers.lock().expect("the lock is not poisoned");
     let term = server.raft.status().term;
     if timers.term != term {
         // Another server may have been the leader in between, and accepted renewals.
@@ -117,7 +117,7 @@ pub(crate) fn start(api: &Api, metrics: &Metrics, tasks: &Tasks) {
     let Ok(server) = api.server().cloned() else {
         return;
     };
-    let help = "Sessions that this server has ended as the leader, because nobody renewed them";
+    let help = "Sessions that this server invalidated as the leader because their TTL expired";
     let expired = metrics.register("sessions_expired", help, Counter::default());
     let mut status = server.raft.status_changed();
     tasks.spawn(async move {
@@ -148,9 +148,7 @@ async fn lead(server: &Server, expired: &Counter) {
             let ended = commit(server, ends, expired).await;
             if let Err(error) = &ended {
                 if !has_failed {
-                    tracing::warn!(
-                        "sessions or lock-delays could not be ended, will retry: {error}"
-                    );
+                    tracing::warn!("failed to expire sessions or lock-delays, will retry: {error}");
                 }
                 tokio::time::sleep_until(rested.max(clock::now() + RETRY)).await;
             }

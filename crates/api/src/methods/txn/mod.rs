@@ -56,7 +56,7 @@ impl<const WRITES: bool> Write for Transaction<WRITES> {
         for (place, operation) in request.operations.into_iter().enumerate() {
             match operation.validate() {
                 Ok(step) if WRITES || !step.verb().writes() => steps.push(step),
-                Ok(_) => failures.push((place, "a transaction of reads cannot write".to_owned())),
+                Ok(_) => failures.push((place, "a read-only transaction cannot write".to_owned())),
                 Err(reason) => failures.push((place, reason)),
             }
         }

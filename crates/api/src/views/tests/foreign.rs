@@ -25,7 +25,7 @@ async fn a_watched_name_is_known_to_be_missing_without_further_reads() {
     assert_eq!(
         (world.views.count(), is_absent()),
         (1, false),
-        "it goes when unused"
+        "evicted when unused"
     );
 }
 

@@ -280,7 +280,7 @@ async fn changes_are_told_and_what_goes_is_missing() {
     pass(SECOND / 5).await;
     assert_eq!(world.port("web"), None);
     assert_eq!(world.want("web").await, Ok(Presence::Missing));
-    assert_eq!(world.reads(), 1, "it was told that it is missing");
+    assert_eq!(world.reads(), 1, "the watcher reported the removal");
     world.servers.set("web", Some(82));
     pass(SECOND).await;
     assert_eq!(world.want("web").await, Ok(Presence::Present));
@@ -313,14 +313,14 @@ async fn nodes_and_owners_of_addresses_are_views_too() {
     );
     assert!(world.reader.dns().node(b"n1").is_some());
     let ip = IpAddr::from([10, 0, 0, 1]);
-    assert_eq!(world.reader.dns().owner_of(ip), None, "nobody has said so");
+    assert_eq!(world.reader.dns().owner_of(ip), None, "not fetched yet");
     assert_eq!(
         world.views.want(ViewKey::Address(ip)).await,
         Ok(Presence::Present)
     );
     assert!(world.reader.dns().owner_of(ip).is_some());
     pass(SECOND * 60).await;
-    assert_eq!(world.reader.dns().owner_of(ip), None, "nobody has asked");
+    assert_eq!(world.reader.dns().owner_of(ip), None, "evicted as unused");
 }
 
 #[tokio::test(start_paused = true)]
@@ -463,7 +463,7 @@ async fn servers_that_follow_nobody_are_never_believed_what_is_older() {
         );
     }
     let asked = world.servers.follows.load(Ordering::Relaxed);
-    assert!(asked > 100, "it goes on asking: {asked}");
+    assert!(asked > 100, "the watcher keeps reading: {asked}");
     // Nor is their claim accepted that the service is gone; they may never have heard of it.
     world.servers.set("web", None);
     *world.servers.index.lock().unwrap() = 3;

@@ -344,6 +344,6 @@ fn names_of_servers_are_host_names() {
     let error = Tls::load(&config, "server dc1").unwrap_err();
     assert_eq!(
         error.to_string(),
-        "server name \"server dc1\" is no host name"
+        "server name \"server dc1\" is not a host name"
     );
 }

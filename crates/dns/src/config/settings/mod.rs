@@ -81,7 +81,7 @@ pub(crate) enum Home<'a> {
 #[derive(Clone, Debug)]
 #[expect(
     clippy::struct_excessive_bools,
-    reason = "each is a configuration key of its own"
+    reason = "each is an independent setting"
 )]
 pub struct Settings {
     /// `domain` first, then `alt_domain`.

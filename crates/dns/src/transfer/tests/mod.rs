@@ -80,7 +80,7 @@ impl Server {
         };
         assert_eq!(first, last);
         let zone: Records = between.iter().map(text).collect();
-        assert_eq!(zone.len(), between.len(), "a record comes twice");
+        assert_eq!(zone.len(), between.len(), "duplicate record");
         (serial(first).unwrap(), zone)
     }
 

@@ -112,7 +112,7 @@ impl Datacenters {
             Box::pin(async move { datacenters?.views(&datacenter).await })
         });
         let list = Arc::clone(&self.0.list);
-        #[expect(clippy::cast_precision_loss, reason = "a figure to be shown")]
+        #[expect(clippy::cast_precision_loss, reason = "only displayed as a metric")]
         let count = move || {
             list.load()
                 .followed()
@@ -121,7 +121,7 @@ impl Datacenters {
         };
         metrics.show(
             "views_foreign",
-            "Names of other datacenters that are kept current for DNS",
+            "Names in remote datacenters that are watched for DNS",
             count,
         );
         tasks.spawn(upkeep::run(self.clone()));

@@ -64,7 +64,7 @@ impl Driver {
             let pool = self.shared.scope.as_str();
             let from = theirs.from;
             if self.told.tells(self.shared.now(), &from.ip().to_string()) {
-                tracing::warn!(pool, "the state of {from} is refused: {error}");
+                tracing::warn!(pool, "rejected the state of {from}: {error}");
             }
         }
     }

@@ -212,7 +212,7 @@ impl Driver {
             () = self.shared.closing.cancelled() => None,
             ready = self.datagrams.ready() => {
                 if let Err(error) = ready {
-                    tracing::trace!("the socket for packets fails: {error}");
+                    tracing::trace!("the UDP socket failed: {error}");
                 }
                 None
             }
@@ -433,10 +433,7 @@ fn make_protocol(
 fn warn_of_plain_text(config: &Config) {
     let pool = config.scope.as_str();
     if config.keyring.is_some() && !config.wire.verify_incoming {
-        tracing::warn!(
-            pool,
-            "packets that are not encrypted are taken in all the same"
-        );
+        tracing::warn!(pool, "unencrypted packets are still accepted");
     }
     if config.keyring.is_some() && !config.wire.verify_outgoing {
         tracing::warn!(pool, "packets are sent without encryption");

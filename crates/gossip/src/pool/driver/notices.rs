@@ -46,7 +46,7 @@ impl Driver {
             } => {
                 self.shared.counts.refused();
                 if self.told.tells(self.shared.now(), &node) {
-                    tracing::warn!(pool, "{node} at {address} is refused: {reason}");
+                    tracing::warn!(pool, "rejected {node} at {address}: {reason}");
                 }
             }
             Notice::Conflict { node, known, other } => {

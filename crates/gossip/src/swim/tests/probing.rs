@@ -183,7 +183,7 @@ fn late_answers_whether_direct_or_not_save_a_node() {
         assert_eq!(
             fixture.events(),
             Vec::<String>::new(),
-            "only direct answers have a time"
+            "only direct acks report a round trip"
         );
     }
 }

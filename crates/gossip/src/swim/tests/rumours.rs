@@ -11,7 +11,7 @@ pub(super) fn rumour(fixture: &mut Fixture, kind: char, node: &str, incarnation:
         'S' => Message::Suspect(accusation(node, incarnation, "b")),
         'D' => Message::Dead(accusation(node, incarnation, "b")),
         'L' => Message::Dead(accusation(node, incarnation, node)),
-        other => panic!("no rumour {other}"),
+        other => panic!("unknown update kind {other}"),
     });
 }
 

@@ -108,7 +108,10 @@ fn a_node_that_most_witnesses_miss_is_unreachable_after_600_ms_and_stays_alive()
     assert!(fixture.run(SECOND * 59 / 100, nacks(&["a"])).is_empty());
     assert_eq!(fixture.run(SECOND / 100, nacks(&["a"])), ["unreachable x"]);
     assert_eq!(fixture.state("x"), Some((State::Alive, 1)));
-    assert!(fixture.pass(SECOND * 5).is_empty(), "the inquiry is over");
+    assert!(
+        fixture.pass(SECOND * 5).is_empty(),
+        "the probe round is over"
+    );
 }
 
 #[test]
@@ -134,7 +137,7 @@ fn only_a_majority_of_the_witnesses_has_a_verdict() {
         fixture.hear_request(true);
         let events = fixture.run(SECOND * 5, replies);
         assert_eq!(events.len(), verdicts, "{witnesses:?} {:?}", replies.nacks);
-        assert!(fixture.pass(SECOND).is_empty(), "the inquiry is over");
+        assert!(fixture.pass(SECOND).is_empty(), "the probe round is over");
     }
 }
 

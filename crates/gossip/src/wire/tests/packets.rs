@@ -180,7 +180,7 @@ fn any_installed_key_opens_and_the_primary_seals() {
     assert_ne!(
         one,
         seal(&mut first, &ping(1), true),
-        "the nonce is another each time"
+        "each packet has a fresh nonce"
     );
     assert_eq!(open(&mut ours, &one).0, Ok(()));
     assert_eq!(open(&mut ours, &two), (Err(DropReason::Key), vec![]));

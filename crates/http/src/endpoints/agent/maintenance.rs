@@ -118,7 +118,7 @@ async fn switch(
     })?;
     Ok(kind
         .check_id(&service)
-        .expect("a check had this id just now"))
+        .expect("the check ID was just validated"))
 }
 
 fn require_id(id: &str) -> Result<(), ApiError> {

@@ -252,7 +252,7 @@ fn ends<'a>(buckets: impl Iterator<Item = &'a Sample>, count: f64, sum: f64) -> 
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
-    reason = "counts are whole and not negative; a cast of anything else stops at the ends"
+    reason = "counts are non-negative integers, and the cast saturates otherwise"
 )]
 fn whole(value: f64) -> u64 {
     value as u64

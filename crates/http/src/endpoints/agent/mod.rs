@@ -228,7 +228,7 @@ async fn service(
                 continue;
             }
         }
-        let header = HeaderValue::from_str(&hash).expect("hexadecimal digits are visible");
+        let header = HeaderValue::from_str(&hash).expect("hex digits are a valid header value");
         shown.content_hash = Some(hash);
         return Ok(([(CONTENT_HASH, header)], Json(shown)).into_response());
     }
@@ -237,7 +237,7 @@ async fn service(
 /// Hashes the JSON response, without its hash field, with 64-bit FNV-1a. Returns 16 hex digits.
 fn content_hash(shown: &AgentService<'_>) -> Result<String, ApiError> {
     let text = json::to_vec(shown)
-        .map_err(|error| ApiError::internal(format!("answer cannot be written: {error}")))?;
+        .map_err(|error| ApiError::internal(format!("cannot encode response: {error}")))?;
     let hash = text.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, octet| {
         (hash ^ u64::from(*octet)).wrapping_mul(0x0100_0000_01b3)
     });

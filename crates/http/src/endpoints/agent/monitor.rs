@@ -57,7 +57,7 @@ async fn monitor(
     let refuse = |text| ApiError::new(StatusCode::TOO_MANY_REQUESTS, text).retry();
     let place = app.listeners.enter(client.ip()).map_err(|_| {
         refuse(format!(
-            "too many of this address listen to the log, at most {OF_ADDRESS_MAX} may"
+            "too many log streams from this address, at most {OF_ADDRESS_MAX} may"
         ))
     })?;
     let listener = app.control.monitor().listen(level, format);

@@ -136,7 +136,7 @@ fn a_name_that_nobody_answers_for_gets_no_place() {
     };
     // It may just be starting.
     assert_eq!(after(1), Vec::<String>::new());
-    assert!(after(5)[0].contains("s2 is not taken in: it does not answer at 10.0.0.2:8300"));
+    assert!(after(5)[0].contains("s2 is not added: it does not answer at 10.0.0.2:8300"));
 }
 
 #[test]
@@ -380,7 +380,7 @@ fn two_servers_that_lead_alone_are_not_put_together() {
     let members = [server(1, 0), with(server(2, 0), "bootstrap", "1")];
     let plan = plan(&own, &members, &[voter(1)], &BTreeMap::new(), &Calls::new());
     assert_eq!(plan.change, None);
-    assert!(plan.refused[0].contains("s2 is not taken in"), "{plan:?}");
+    assert!(plan.refused[0].contains("s2 is not added"), "{plan:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -100,7 +100,7 @@ impl Core {
         self.keeping.said = said.collect();
         for (id, service) in found.services {
             if let Err(reason) = self.admit_service(&service) {
-                tracing::error!(service = %id, "a kept service cannot be registered again: {reason}");
+                tracing::error!(service = %id, "cannot restore a persisted service: {reason}");
                 continue;
             }
             self.state.services.insert(id.clone(), service);
@@ -123,7 +123,7 @@ impl Core {
             }
         }
         for (id, check) in std::mem::take(&mut self.keeping.waiting) {
-            tracing::warn!(check = %id, "a kept check belongs to a service that is no longer there, it is dropped: {:?}", check.service_id);
+            tracing::warn!(check = %id, "dropping a persisted check whose service no longer exists: {:?}", check.service_id);
             self.keeping.check(&id);
         }
         self.keeping.said.clear();
@@ -140,7 +140,7 @@ impl Core {
         if definition.mechanism != Mechanism::Maintenance {
             let checks = BTreeMap::from([(id.clone(), definition.clone())]);
             if let Err(reason) = self.admit_checks(&checks) {
-                tracing::error!(check = %id, "a kept check cannot be registered again: {reason}");
+                tracing::error!(check = %id, "cannot restore a persisted check: {reason}");
                 return;
             }
         }

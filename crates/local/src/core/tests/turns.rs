@@ -76,7 +76,7 @@ fn a_new_check_runs_at_once_and_then_in_its_turns() {
     assert_eq!(agent.checks(), ["a passing ran"]);
     let turns = agent.runs_in(30);
     let [first, second, third] = turns[..] else {
-        panic!("a turn in each interval: {turns:?}");
+        panic!("expected one run per interval: {turns:?}");
     };
     assert!(first <= 10);
     assert_eq!((second - first, third - second), (10, 10));

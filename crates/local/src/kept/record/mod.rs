@@ -44,15 +44,15 @@ pub(crate) struct SavedHealth {
 /// A line of the journal is damaged.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LineError {
-    #[error("it does not say what the file is")]
+    #[error("the header does not match the file")]
     Header,
-    #[error("it is no list of known records")]
+    #[error("it is not a list of known records")]
     Unknown,
-    #[error("its checksum is not that of its text")]
+    #[error("its checksum does not match")]
     Checksum,
-    #[error("it is not understood: {0}")]
+    #[error("it is not valid JSON: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("it has a value that cannot be: {0}")]
+    #[error("it has an invalid value: {0}")]
     Value(#[from] Problem),
 }
 

@@ -1,6 +1,6 @@
 //! Tests of kills, full disks and corrupt files. Child processes run this same test binary.
 
-#![expect(clippy::print_stdout, reason = "what a child says is read")]
+#![expect(clippy::print_stdout, reason = "the parent reads the child's output")]
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -18,7 +18,7 @@ use crate::types::Types;
 
 const DIRECTORY: &str = "HERALD_TEST_LOG";
 /// The test that acts as the child process when [`DIRECTORY`] is set.
-const THIS: &str = "raft::log_store::tests::faults::what_was_acknowledged_survives_a_kill";
+const THIS: &str = "raft::log_store::tests::faults::acknowledged_entries_survive_a_kill";
 
 /// Appends with 16 writes in flight and prints each acknowledged index, until it is killed or a
 /// write fails. Then prints the error.
@@ -112,10 +112,17 @@ async fn a_write_that_fails_ends_the_log_and_loses_nothing() {
     let text = String::from_utf8(output.stdout).unwrap();
     let last = text.lines().filter_map(acknowledged).next_back();
     assert!(text.contains("failed log "), "{text}");
-    assert!(text.contains("later the log takes no more: "), "{text}");
+    assert!(
+        text.contains("later the log accepts no more writes: "),
+        "{text}"
+    );
     assert!(text.contains("eopened "), "{text}");
     let after_failure = text.split_once("failed ").unwrap().1;
-    assert_eq!(acknowledged(after_failure), None, "nothing more is claimed");
+    assert_eq!(
+        acknowledged(after_failure),
+        None,
+        "nothing is acknowledged after the failure"
+    );
     let tasks = Tasks::new();
     let mut log = open(&directory, &tasks);
     let entries = all(&mut log).await;

@@ -131,7 +131,7 @@ fn an_entry_reads_as_it_was_written() {
             assert!(decode_entry(index, &octets[..length]).is_err());
         }
         let elsewhere = decode_entry(index ^ 1, &octets);
-        assert!(elsewhere.is_err(), "an entry under another's index");
+        assert!(elsewhere.is_err(), "an entry under the wrong index");
     }
 }
 
@@ -202,7 +202,7 @@ async fn a_message_to_another_server_stays_small() {
             .await
             .unwrap();
         let read = log.limited_get_log_entries(0, 10).await.unwrap();
-        assert_eq!(read.len(), 1, "one that is longer goes alone");
+        assert_eq!(read.len(), 1, "a larger entry is returned alone");
     }
 }
 
@@ -264,7 +264,10 @@ async fn a_stop_of_the_agent_ends_it_and_loses_nothing() {
     assert!(tasks.stop(Duration::from_secs(10)).await);
     told.await.unwrap().unwrap();
     let error = append(&mut log, commands(500..501)).await.unwrap_err();
-    assert!(error.to_string().contains("the agent stops"), "{error}");
+    assert!(
+        error.to_string().contains("the agent is shutting down"),
+        "{error}"
+    );
     let tasks = Tasks::new();
     assert_eq!(all(&mut open(&directory, &tasks)).await, commands(0..500));
 }

@@ -51,7 +51,10 @@ async fn a_server_of_another_cluster_is_refused() {
     let text = voted.unwrap_err().to_string();
     assert!(text.contains("in another cluster"), "{text}");
     let ours = format!("{CLUSTER:032x}");
-    assert!(!text.contains(&ours), "it tells its own: {text}");
+    assert!(
+        !text.contains(&ours),
+        "the rejection reveals the cluster id: {text}"
+    );
     world.refused(Refusal::Cluster).await;
     assert_eq!(world.node.cluster(), Some(CLUSTER));
 }
@@ -73,7 +76,7 @@ async fn another_version_is_refused_in_words() {
     let mut connection = stranger(&world).await;
     let octets = message::put_first(VERSION + 1, &hello(Purpose::Log)).unwrap();
     let Welcome::Refused(text) = answer(&mut connection, &octets).await else {
-        panic!("it is welcome");
+        panic!("the connection was accepted");
     };
     assert!(text.contains("version 2"), "{text}");
     hung_up(&mut connection).await;

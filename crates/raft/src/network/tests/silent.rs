@@ -92,7 +92,10 @@ async fn who_does_not_keep_a_part_in_time_is_not_waited_for() {
         let sent = send::send_over(&link, vote(1), snapshot);
         let sent = tokio::time::timeout(10 * PART, sent).await;
         let error = sent.expect("it gives up").unwrap_err().to_string();
-        assert!(error.contains("not kept in time"), "{error}");
+        assert!(
+            error.contains("timed out waiting for a snapshot chunk"),
+            "{error}"
+        );
         let took = start.elapsed();
         assert!((PART..PART + SECOND).contains(&took), "{took:?}");
     }

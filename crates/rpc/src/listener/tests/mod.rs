@@ -48,7 +48,7 @@ impl Service for TestService {
                 "Test.Echo" => Ok(call.body.to_vec()),
                 "Test.Fail" => Err(Fault::Answer("no such node".to_owned())),
                 "Test.Park" => self.park().await,
-                "Test.Panic" => panic!("a defect of the service"),
+                "Test.Panic" => panic!("simulated bug in the service"),
                 "Test.Large" => Ok(large(call.body)),
                 "Status.Leader" => Ok(LEADER.to_vec()),
                 method => Err(Fault::Call(format!("rpc: can't find method {method}"))),

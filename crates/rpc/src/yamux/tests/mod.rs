@@ -145,7 +145,7 @@ impl Peer {
     /// Reads the remaining frames, and asserts that the connection was closed.
     async fn last_frames(&mut self) -> Vec<Frame> {
         let (octets, closed) = self.octets().await;
-        assert!(closed, "the session goes on");
+        assert!(closed, "the session is still open");
         frames(&octets)
     }
 }

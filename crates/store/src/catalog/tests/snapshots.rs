@@ -264,7 +264,7 @@ fn errors_say_what_is_wrong() {
     let less = change(whole.len() - 5, 1).to_string();
     assert_eq!(
         less,
-        "the snapshot contradicts itself: it does not hold what its end says"
+        "the snapshot contradicts itself: its entries do not match the counts at its end"
     );
 }
 

@@ -135,7 +135,7 @@ async fn keys_are_neither_listed_nor_changed_for_callers_without_a_certificate()
         let body = written(&keyring_request(operation, key));
         let answered = fixture.call_as(false, "Internal.KeyringOperation", &body);
         let Err(Fault::Answer(text)) = answered.await else {
-            panic!("{operation} was carried out");
+            panic!("{operation} was executed");
         };
         assert!(text.contains("verify_incoming"), "{text}");
     }
